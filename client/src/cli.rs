@@ -12,10 +12,10 @@ mod failure;
 mod files;
 mod help;
 mod hosted;
+#[cfg_attr(not(unix), path = "cli/no_mount.rs")]
 mod mount;
 mod open;
 mod options;
-mod os;
 mod process;
 mod profile;
 mod serve;
@@ -40,7 +40,7 @@ pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
 use self::terminal::screen::Screen;
-use crate::ExitCode;
+use crate::{ExitCode, os};
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]
@@ -292,6 +292,10 @@ impl Command {
 /// Runs the program.
 #[must_use]
 pub fn main() -> std::process::ExitCode {
+    os::enter(parse_and_run)
+}
+
+fn parse_and_run() -> std::process::ExitCode {
     if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
         // A closed pipe is no fault.
         let _ = std::io::stdout().write_all(help::all(Arguments::command()).as_bytes());

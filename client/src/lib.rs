@@ -13,9 +13,11 @@ mod agent;
 #[doc(hidden)]
 pub mod cli;
 mod machine;
+#[cfg(unix)]
 pub mod mount;
+mod os;
 
+use potluck_engine::human;
 pub use potluck_engine::{ExitCode, archive, session, tasks};
 #[doc(hidden)]
 pub use potluck_engine::{cluster, dates, vault};
-use potluck_engine::{human, os, volume};

@@ -17,14 +17,13 @@ pub(crate) mod line;
 mod nightly;
 #[cfg(feature = "embedded")]
 pub(crate) mod node;
-pub(crate) mod power;
+pub(crate) mod os;
 #[cfg(feature = "embedded")]
 mod retiring;
 pub(crate) mod scheduled;
 #[cfg(feature = "embedded")]
 pub(crate) mod service;
+mod waiting;
 
 pub(crate) use self::error::{MachineError, Obstacle};
-
-/// The data folder of the systemd service.
-pub(crate) const SERVICE_DATA: &str = "/var/lib/potluck";
+pub(crate) use self::os::power;

@@ -32,10 +32,10 @@ pub use self::leftovers::{upload, upload_accepting_loss};
 pub use self::news::News;
 pub(crate) use self::news::amount;
 pub use self::place::{Claim, Place};
-pub(crate) use crate::volume::conflicts::new_conflicts;
-pub use crate::volume::settings::{Settings, Shows};
-pub use crate::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
-pub use crate::volume::{Event, UploadError, Volume};
+pub(crate) use potluck_engine::volume::conflicts::new_conflicts;
+pub use potluck_engine::volume::settings::{Settings, Shows};
+pub use potluck_engine::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
+pub use potluck_engine::volume::{Event, UploadError, Volume};
 
 use self::filesystem::Mounted;
 use self::keeper::Keeper;
@@ -43,7 +43,7 @@ use self::kernel::Attachment;
 use self::news::EVENTS_LIMIT;
 use self::signals::{Signal, Signals};
 use crate::session::{Session, State};
-use crate::volume::staging::Scope;
+use potluck_engine::volume::staging::Scope;
 
 /// Interval between attempts to unmount a busy mount.
 const RETRY: Duration = Duration::from_secs(1);

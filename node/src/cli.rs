@@ -78,7 +78,7 @@ const USELESS_CAPACITY: u64 = 1_000_000;
 const DONE: u8 = 0;
 
 /// The exit code of `run` if this node already runs elsewhere. A restart would disturb that instance.
-const RUNS_ELSEWHERE: u8 = 10;
+pub const RUNS_ELSEWHERE: u8 = 10;
 
 /// Threads for a node's connections: half the cores. Hashing and disk I/O have their own threads, and idle threads wake
 /// constantly. On two cores, a second thread cost a seventh more CPU time.
@@ -416,9 +416,9 @@ async fn run_node(mut config: Config) -> anyhow::Result<u8> {
 
 /// Waits for a signal or a failure, then stops the node. `text` says that the log is in text format.
 async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
-    let mut terminate = os::termination()?;
+    let mut terminate = potluck_proto::os::Termination::listen()?;
     let ended = tokio::select! {
-        _ = terminate.recv() => Ok(DONE),
+        () = terminate.asked() => Ok(DONE),
         interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("cannot listen for signals"),
         ended = node.failed() => match ended {
             Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),

@@ -6,6 +6,7 @@ mod blocking;
 mod helping;
 mod pause;
 mod record;
+mod stopwatch;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -140,7 +141,7 @@ pub struct Core {
     record: OwnRecord,
     /// Why this process must exit.
     pub(crate) ended: watch::Sender<Option<Ended>>,
-    started: Instant,
+    started: stopwatch::Stopwatch,
     /// Uptime in milliseconds when a client was last served; 0 if none was.
     client_ms: AtomicU64,
     /// Milliseconds that the node had run before this start.
@@ -213,7 +214,7 @@ impl Core {
             overview: Latest::default(),
             surveyed: Mutex::default(),
             ended: watch::Sender::new(None),
-            started: Instant::now(),
+            started: stopwatch::Stopwatch::start(),
             client_ms: AtomicU64::new(0),
             ran_before_ms,
             seeds: Mutex::new(seeds),
@@ -262,6 +263,12 @@ impl Core {
     #[must_use]
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    /// Says that a simulation's clock is about to jump by a sleep, as `Instant` does on Windows.
+    #[cfg(feature = "testing")]
+    pub fn sleep_through(&self, time: Duration) {
+        *self.started.slept.lock() += time;
     }
 
     /// Notes that a client is storing or reading a shard.

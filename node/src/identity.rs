@@ -320,6 +320,7 @@ mod tests {
         assert_eq!(first.public(), again.public());
     }
 
+    #[cfg(unix)]
     #[test]
     fn not_inside_another_nodes_folder() {
         let folder = tempfile::tempdir().unwrap();

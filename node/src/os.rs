@@ -1,64 +1,18 @@
 //! What the node needs of the operating system beyond the standard library. Nothing else in the node names it.
 
 pub(crate) mod memory;
-pub(crate) mod owner;
-pub(crate) mod unbuffered;
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
 
-use std::fs::{File, Metadata};
-use std::io;
-use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
-
-use rustix::fs::{Access, Mode, OFlags};
-use rustix::io::Errno;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-
-/// Listens for a supervisor's request to stop.
-pub(crate) fn termination() -> io::Result<Signal> {
-    signal(SignalKind::terminate())
-}
-
-/// The system's words for a missing permission.
-pub(crate) fn denied_text() -> String {
-    Errno::ACCESS.to_string()
-}
-
-/// Whether the process or the system has too many open files.
-pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
-}
-
-/// The error of a failing disk.
 #[cfg(any(test, feature = "testing"))]
-pub(crate) fn disk_error() -> io::Error {
-    Errno::IO.into()
-}
-
-/// Whether this process may write to an existing file.
-pub(crate) fn may_write(path: &Path) -> bool {
-    rustix::fs::access(path, Access::WRITE_OK).is_ok()
-}
-
-/// The id of a file's owner, unless that is this process's user.
-pub(crate) fn other_owner(file: &Metadata) -> Option<u32> {
-    Some(file.uid()).filter(|owner| *owner != rustix::process::geteuid().as_raw())
-}
-
-/// Gives a file the owner and the mode of the one that it has replaced, as far as this user and file system can.
-pub(crate) fn inherit(path: &Path, old: &Metadata) {
-    if let Ok(new) = rustix::fs::open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty()).map(File::from) {
-        let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
-        let _ = new.set_permissions(old.permissions());
-    }
-}
-
-/// Whether standard error leads to the journal. The variable alone does not tell, as redirected children inherit it.
-pub(crate) fn is_stderr_the_journal() -> bool {
-    let own = rustix::fs::fstat(io::stderr()).map(|stream| format!("{}:{}", stream.st_dev, stream.st_ino));
-    own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
-}
-
-/// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
-pub(crate) fn network_table(name: &str) -> String {
-    std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
-}
+pub(crate) use self::system::disk_error;
+pub(crate) use self::system::{
+    denied_text, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table, other_owner,
+    owner, router, unbuffered,
+};
+#[cfg(unix)]
+use self::unix as system;
+#[cfg(windows)]
+use self::windows as system;

@@ -15,23 +15,25 @@ use crate::os;
 /// After an error the file has its old contents. If only the folder's sync failed it has the new ones, which a crash
 /// may take back.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
-    replace_with(path, |file| file.write_all(contents))
+    replace_with(path, |file, _| file.write_all(contents))
 }
 
 /// As [`replace`], but every user can read the file, whatever the umask is.
 pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
-    replace_with(path, |file| {
-        os::make_public(file);
+    replace_with(path, |file, draft| {
+        os::make_public(file, draft);
         file.write_all(contents)
     })
 }
 
-fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+fn replace_with(path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<()>) -> io::Result<()> {
     // The name is random, because writers in different containers may have the same process id.
     let mut draft = path.as_os_str().to_owned();
     draft.push(format!(".{:016x}.new", RandomState::new().build_hasher().finish()));
     let mut file = create(Path::new(&draft))?;
-    let written = write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&draft, path));
+    let written = write(&mut file, Path::new(&draft)).and_then(|()| file.sync_all());
+    drop(file);
+    let written = written.and_then(|()| os::when_free(|| fs::rename(&draft, path)));
     if written.is_err() {
         let _ = fs::remove_file(&draft);
     }
@@ -54,7 +56,7 @@ pub fn remove_drafts(folder: &Path) {
 
 /// Reads a file whole; `None` if there is none.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match fs::read(path) {
+    match os::when_free(|| fs::read(path)) {
         Ok(contents) => Ok(Some(contents)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -65,7 +67,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 pub fn open(path: &Path) -> io::Result<File> {
     match create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            os::private_file().create(true).truncate(false).read(true).write(true).open(path)
+            os::when_free(|| os::private_file().create(true).truncate(false).read(true).write(true).open(path))
         }
         made => made,
     }
@@ -77,8 +79,9 @@ pub fn open_empty(path: &Path) -> io::Result<File> {
 }
 
 fn create(path: &Path) -> io::Result<File> {
-    let made = os::private_file().read(true).write(true).create_new(true).open(path);
-    made.inspect(|file| os::hand_over(file, path))
+    let made = os::private_file().read(true).write(true).create_new(true).open(path)?;
+    os::hand_over(&made, path);
+    os::shut_out_others(path).map(|()| made)
 }
 
 /// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
@@ -94,7 +97,7 @@ pub fn make_folder(folder: &Path) -> io::Result<()> {
 
 /// Makes a folder's entries (creations, renames, removals) durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    os::sync_folder(folder)
 }
 
 #[cfg(test)]
@@ -148,7 +151,7 @@ mod tests {
     fn only_drafts_are_removed() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("node.toml.new"), b"the operator's").unwrap();
-        let crashed = std::panic::catch_unwind(|| replace_with(&folder.path().join("state"), |_| panic!("a crash")));
+        let crashed = std::panic::catch_unwind(|| replace_with(&folder.path().join("state"), |_, _| panic!("a crash")));
         assert!(crashed.is_err());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
         remove_drafts(folder.path());

@@ -164,7 +164,7 @@ const RULES: [Rule; 21] = [
     Rule {
         name: "proto is pure but for its transport and files",
         within: &["proto/src/"],
-        except: &["proto/src/transport", "proto/src/durable.rs", "proto/src/os.rs"],
+        except: &["proto/src/transport", "proto/src/durable.rs", "proto/src/os"],
         is_broken: |text| {
             let impure =
                 ["tokio::", "std::fs", "SystemTime::now", "Instant::now", "UdpSocket", "TcpStream", "thread::spawn"];
@@ -249,9 +249,31 @@ const RULES: [Rule; 21] = [
     },
     Rule {
         name: "only os names the operating system",
-        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/gateway/", "client/src/cli"],
-        except: &["proto/src/os.rs", "node/src/os", "client/engine/src/os", "client/src/cli/os.rs"],
-        is_broken: |text| !text.is_test() && text.names_any(&["unix::", "os::fd", "rustix", "libc", "target_os"]),
+        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/gateway/", "client/src/"],
+        except: &[
+            "proto/src/os",
+            "node/src/os",
+            "client/engine/src/os",
+            "client/src/os",
+            "client/src/machine/os",
+            "client/src/mount",
+        ],
+        is_broken: |text| {
+            !text.is_test()
+                && text.names_any(&[
+                    "unix::",
+                    "os::fd",
+                    "rustix",
+                    "libc",
+                    "target_os",
+                    "windows::",
+                    "cfg(windows",
+                    "cfg!(windows",
+                    "windows_sys",
+                    "windows_service",
+                    "winreg",
+                ])
+        },
     },
     everywhere("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),
     everywhere("a line of a comment or a page has at most 120 columns", |text| {

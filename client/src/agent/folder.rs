@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -70,7 +69,9 @@ impl AgentFolder {
     pub(super) fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let mut draft = tempfile::NamedTempFile::new_in(&self.0)?;
         draft.write_all(&serde_json::to_vec(value)?)?;
-        Ok(draft.persist(self.path(name)).map(drop)?)
+        // Unlike `persist`, this replaces a file that is being read on Windows too.
+        let draft = draft.into_temp_path();
+        os::when_free(|| fs::rename(&draft, self.path(name)))
     }
 
     /// Becomes the one agent; `None` if another is.
@@ -78,7 +79,7 @@ impl AgentFolder {
         let mut file = self.open(LOCK)?;
         // A command that looks for the agent holds the lock for a moment.
         for _ in 0..20 {
-            match file.try_lock() {
+            match crate::os::try_lock_readable(&file) {
                 Ok(()) => {
                     // The same length each time needs no new room on a full disk.
                     let text = format!("{:64}", serde_json::to_string(&Running { pid: std::process::id(), port })?);
@@ -93,7 +94,7 @@ impl AgentFolder {
 
     /// Whether the claimed file is gone, as with a home that was deleted or locked at logout.
     pub(super) fn has_lost(&self, claim: &File) -> bool {
-        fs::metadata(self.path(LOCK)).map(|it| it.ino()).ok() != claim.metadata().map(|it| it.ino()).ok()
+        !crate::os::is_same_file(claim, &self.path(LOCK))
     }
 
     pub(crate) fn running(&self) -> Option<Running> {

@@ -118,7 +118,7 @@ impl Page {
 
 /// Trades the one-time code for the secret.
 async fn enter(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap) -> Response {
-    let name = guard::is_own_user(line.address(), page.port)
+    let name = crate::os::is_own_user(line.address(), page.port)
         .then(|| AgentFolder::of(&page.home).redeem(guard::bearer(&headers)));
     let Some(vault) = name.flatten().and_then(|name| page.home.vault(&name).ok()) else { return guard::locked() };
     *page.used.lock() = Instant::now();

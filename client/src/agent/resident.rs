@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -68,7 +67,9 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         }
         if may_renew && !serves && (page.was_used() || is_outdated) {
             // Only a new process gives all memory back, and it is also the new version.
-            let error = std::process::Command::new(program).args(["agent", "--home"]).arg(home.path()).exec();
+            let error = crate::os::become_process(
+                std::process::Command::new(program).args(["agent", "--home"]).arg(home.path()),
+            );
             tracing::debug!(%error, "the agent cannot renew itself now");
         }
         tokio::select! {

@@ -13,7 +13,9 @@ use potluck_proto::transport::SPEED_MIN;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use crate::archive::paths::as_stored;
 use crate::archive::{Pattern, Patterns};
+use crate::os::{self, names};
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
 
@@ -29,6 +31,15 @@ pub(crate) struct Selection {
     /// Empty for no limit.
     upload: String,
     download: String,
+}
+
+/// The local form of an absolute path from the page, which has all paths as a snapshot does.
+pub(super) fn on_disk(path: &Path) -> Option<PathBuf> {
+    names::local(names::stored(path).strip_prefix(b"/")?)
+}
+
+fn all_on_disk(paths: Vec<String>) -> Vec<String> {
+    paths.into_iter().map(|path| on_disk(path.as_ref()).map_or(path, |local| local.display().to_string())).collect()
 }
 
 fn text(vault: &VaultFolder) -> anyhow::Result<String> {
@@ -66,8 +77,12 @@ impl Selection {
         let top: Table = text(vault)?.parse().context("nightly.toml cannot be read")?;
         let backup = top.get("backup").and_then(Value::as_table).filter(|backup| backup.contains_key("paths"));
         let backup = backup.context("nightly.toml was written by hand, so it is changed by hand")?;
-        let paths =
-            |key| strings(backup, key).into_iter().map(|path| expanded(path.into()).display().to_string()).collect();
+        let paths = |key| {
+            strings(backup, key)
+                .into_iter()
+                .map(|path| as_stored(&expanded(path.into())).display().to_string())
+                .collect()
+        };
         let [upload, download] = ["limit-upload", "limit-download"].map(|key| strings(&top, key).concat());
         Ok(Self {
             folders: paths("paths"),
@@ -85,11 +100,11 @@ impl Selection {
         }
         ensure!(!self.folders.is_empty(), "tick at least one folder");
         for folder in self.folders.iter().filter(|folder| !old.folders.contains(folder)).map(Path::new) {
-            ensure!(folder.is_absolute() && folder.is_dir(), "there is no folder {}", folder.display());
+            ensure!(on_disk(folder).is_some_and(|folder| folder.is_dir()), "there is no folder {}", folder.display());
         }
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
         let home: PathBuf = std::path::absolute(vault.path())?.with_file_name("").components().collect();
-        for own in std::env::home_dir().map(|user| user.join(".cache")).into_iter().chain([home]) {
+        for own in os::caches().iter().chain([&home]).map(|own| as_stored(own)) {
             let is_new =
                 |folder: &String| own.starts_with(folder) && own != Path::new(folder) && !old.folders.contains(folder);
             let shown = own.display().to_string();
@@ -99,8 +114,8 @@ impl Selection {
             text = pointed_at(text, vault)?;
         }
         for (key, new, old) in [
-            ("paths", self.folders, old.folders),
-            ("exclude-path", self.skipped, old.skipped),
+            ("paths", all_on_disk(self.folders), all_on_disk(old.folders)),
+            ("exclude-path", all_on_disk(self.skipped), all_on_disk(old.skipped)),
             ("exclude", self.patterns, old.patterns),
         ] {
             if new != old {

@@ -4,15 +4,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use potluck_proto::os::running_time;
 use potluck_proto::sync::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::process::ChildStderr;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
+use crate::os::Group;
 use crate::session::VaultFolder;
 
 /// Most warnings and errors that are kept of one run, and most bytes of a line.
@@ -28,7 +30,7 @@ struct Heard {
 }
 
 pub(super) struct Worker {
-    child: Child,
+    group: Group,
     heard: Arc<Mutex<Heard>>,
     listener: JoinHandle<()>,
     begun: Instant,
@@ -55,21 +57,14 @@ pub(super) fn arguments(verb: &str, vault: &VaultFolder) -> [PathBuf; 6] {
 
 impl Worker {
     pub(super) fn start(program: &Path, verb: &str, vault: &VaultFolder) -> io::Result<Self> {
-        let spawn = |politely: &[&str]| {
-            let mut command = Command::new(politely[0]);
-            command
-                .args(&politely[1..])
-                .arg(usable(program))
-                .args(arguments(verb, vault))
-                .process_group(0)
-                .kill_on_drop(true);
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
-        };
-        // Only Linux has ionice.
-        let mut child = spawn(&["ionice", "-t", "-c3", "nice", "-n10"]).or_else(|_| spawn(&["nice", "-n10"]))?;
+        let mut group = Group::start(&usable(program), |command| {
+            command.args(arguments(verb, vault)).kill_on_drop(true);
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        })?;
         let heard = Arc::<Mutex<Heard>>::default();
-        let listener = tokio::spawn(listen(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?, heard.clone()));
-        Ok(Self { child, heard, listener, begun: Instant::now(), kill_at: None })
+        let listener =
+            tokio::spawn(listen(group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?, heard.clone()));
+        Ok(Self { group, heard, listener, begun: running_time(), kill_at: None })
     }
 
     pub(super) fn progress(&self) -> Option<Value> {
@@ -78,7 +73,7 @@ impl Worker {
 
     /// For how long it has shown no progress.
     pub(super) fn stalled(&self) -> Duration {
-        self.heard.lock().moved.unwrap_or(self.begun).elapsed()
+        running_time() - self.heard.lock().moved.unwrap_or(self.begun)
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -88,22 +83,17 @@ impl Worker {
     /// Lets it store what it has read, for at most so long.
     pub(super) fn stop(&mut self, grace: Duration) {
         if !self.is_stopping() {
-            self.signal(Signal::TERM);
+            self.group.ask_to_stop();
         }
-        self.kill_at = self.kill_at.into_iter().chain([Instant::now() + grace]).min();
-    }
-
-    fn signal(&self, signal: Signal) {
-        // This fails only if the group has ended.
-        let _ = self.child.id().and_then(|id| Pid::from_raw(id as i32)).map(|group| kill_process_group(group, signal));
+        self.kill_at = self.kill_at.into_iter().chain([running_time() + grace]).min();
     }
 
     /// How it has ended and what it has complained of, once it has.
     pub(super) async fn ended(&mut self) -> Option<(ExitStatus, Vec<String>)> {
-        if self.kill_at.is_some_and(|at| at <= Instant::now()) {
-            self.signal(Signal::KILL);
+        if self.kill_at.is_some_and(|at| at <= running_time()) {
+            self.group.kill();
         }
-        let status = self.child.try_wait().ok()??;
+        let status = self.group.leader.try_wait().ok()??;
         // A command of the user's may have left a process that keeps the pipe open.
         let _ = tokio::time::timeout(Duration::from_secs(1), &mut self.listener).await;
         self.listener.abort();
@@ -122,7 +112,7 @@ async fn listen(pipe: ChildStderr, heard: Arc<Mutex<Heard>>) {
                 .as_ref()
                 .is_none_or(|old| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != value[key]))
             {
-                heard.moved = Some(Instant::now());
+                heard.moved = Some(running_time());
             }
             heard.progress = Some(value);
         } else if let Some(text) =

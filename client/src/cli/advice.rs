@@ -82,7 +82,7 @@ fn after_machine(error: &MachineError) -> String {
         MachineError::Stopped => ": 'potluck join' starts it",
         MachineError::DoesNotStart(_) => ". Mend that, and run this command again",
         MachineError::ServiceDoesNotStart => {
-            ": 'sudo journalctl -u potluck-node' says why. Mend that, and run this command again"
+            return format!(": {} says why. Mend that, and run this command again", crate::machine::os::service_log());
         }
         MachineError::StartedOtherwise(_) => ": stop it, and run this again",
         MachineError::Leaving(_) => {

@@ -206,11 +206,7 @@ impl<'a> Context<'a> {
     }
 
     /// The state that a command is to read: the newest, or a snapshot's.
-    pub(super) async fn view(&self, session: &Session, which: &Which) -> anyhow::Result<State> {
-        self.view_of(session, which, &[]).await
-    }
-
-    /// Like [`Context::view`], but 'latest' prefers the snapshots that have these paths.
+    /// 'latest' prefers the snapshots that have these paths.
     pub(super) async fn view_of(&self, session: &Session, which: &Which, paths: &[OsString]) -> anyhow::Result<State> {
         let state = self.state_at(session, which.at, which.certain).await?;
         match &which.snapshot {

@@ -8,7 +8,6 @@ use super::advice;
 use crate::ExitCode;
 use crate::archive::PatternError;
 use crate::machine::MachineError;
-use crate::mount::MountError;
 use crate::session::SessionError;
 use crate::tasks::TaskError;
 use crate::vault::VaultError;
@@ -71,8 +70,8 @@ impl Failure {
                 Some(error) => return Self { code: error.exit(), silent: false },
                 None => {}
             }
-            if let Some(error) = cause.downcast_ref::<MountError>() {
-                return Self { code: error.exit(), silent: false };
+            if let Some(code) = crate::os::exit_of_mount(cause) {
+                return Self { code, silent: false };
             }
             if let Some(code) = cause.downcast_ref().and_then(MachineError::exit) {
                 return Self { code, silent: false };

@@ -1,7 +1,5 @@
 //! `potluck open`: starts the agent if need be, and shows its page.
 
-use std::process::{Command as Process, Stdio};
-
 use clap::Args;
 use serde_json::json;
 
@@ -32,7 +30,7 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
     } else {
         screen.line(&address)?
     }
-    if !args.print && !show(&address) {
+    if !args.print && !os::browse(&address) {
         screen.note("no browser was found. Open this address on this machine, or through an SSH tunnel to its port");
     }
     Ok(ExitCode::Success)
@@ -49,14 +47,6 @@ pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
 pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
     if unattended(vault)?.needs_passphrase()? == Some(true) { Err(Usage(why.into()).into()) } else { Ok(()) }
-}
-
-/// Shows an address in a browser, if there is a desktop.
-pub(super) fn show(address: &str) -> bool {
-    let has_desktop =
-        os::IS_MACOS || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    let mut opener = Process::new(if os::IS_MACOS { "open" } else { "xdg-open" });
-    has_desktop && opener.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
 }
 
 pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {

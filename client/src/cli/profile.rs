@@ -9,7 +9,6 @@ mod record;
 mod step;
 
 use std::path::{Path, PathBuf};
-use std::process::Command as Process;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
@@ -274,12 +273,17 @@ pub(super) fn flaw(profile: &Path) -> Option<String> {
 }
 
 fn hook(command: &str, code: ExitCode) -> anyhow::Result<std::process::ExitStatus> {
-    let mut shell = Process::new("sh");
-    shell.arg("-c").arg(command).env("POTLUCK_EXIT_CODE", code.to_string());
+    let mut shell = crate::os::shell(command);
+    shell.env("POTLUCK_EXIT_CODE", code.to_string());
     tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
 }
 
 pub(super) fn schedule(args: Schedule, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+    if !crate::os::HAS_TIMERS {
+        let why = "on Windows the agent makes the nightly backup ('potluck join'). For another, give 'potluck run \
+                   PROFILE' to the Task Scheduler";
+        return Err(failure::Usage(why.into()).into());
+    }
     let path = file(args.file, options)?;
     let program = program()?;
     // The scheduled run inherits neither this command's options nor its environment.

@@ -54,10 +54,8 @@ pub(super) struct Join {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Only the node's service needs root, and sudo is called for it. You can stop at any point, and \
-run the same command again."
-)]
+#[command(after_help = "Only the node's service needs an administrator, and sudo or Windows asks for that. You can \
+stop at any point, and run the same command again.")]
 pub(super) struct Setup {
     /// Disk space to give, e.g. 500GB. Default: a quarter of what is free
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
@@ -182,6 +180,7 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
         code = Box::pin(run_profile(Run::of(profile), &Options::default(), screen)).await?;
     }
     sum_up(screen, &join, &answers, &joined)?;
+    crate::os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
     door::second(&joined.about).into_iter().for_each(|advice| screen.note(advice));
     if let Some(former) = &joined.former_latest {
         screen.warn(format!(
@@ -196,7 +195,7 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     if !args.yes
         && let Ok(address) = open::page_address(context)
     {
-        open::show(&address);
+        crate::os::browse(&address);
     }
     Ok(code)
 }
@@ -219,7 +218,7 @@ impl Setup {
             None => {}
         }
         let disk = |named: &PathBuf| {
-            let found = expanded(named.clone()).canonicalize().ok().filter(|found| found.is_dir());
+            let found = potluck_proto::os::canonical(&expanded(named.clone())).ok().filter(|found| found.is_dir());
             found.ok_or_else(|| Usage(format!("there is no folder {}. Nothing was changed", human::path(named))))
         };
         let disks: Vec<PathBuf> = self.disk.iter().map(disk).collect::<Result<_, _>>()?;

@@ -55,7 +55,7 @@ pub(crate) enum MachineError {
     #[error("the node is set up, but does not start")]
     ServiceDoesNotStart,
     #[error("the node does not stop: its process is {0}")]
-    DoesNotStop(i32),
+    DoesNotStop(u32),
     #[error("the node in {} was started in another way", human::path(.0))]
     StartedOtherwise(PathBuf),
     #[error("the node in {} is leaving its cluster, or has left", human::path(.0))]

@@ -98,7 +98,7 @@ impl Host<'_> {
 /// Under sudo the vault would become root's.
 pub(super) fn refuse_sudo() -> Result<(), MachineError> {
     match std::env::var("SUDO_USER") {
-        Ok(user) if user != "root" && rustix::process::geteuid().is_root() => Err(MachineError::UnderSudo),
+        Ok(user) if user != "root" && crate::os::is_root() => Err(MachineError::UnderSudo),
         _ => Ok(()),
     }
 }

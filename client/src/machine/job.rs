@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use potluck_proto::os::canonical;
+
 use super::error::{MachineError, step, unwritten};
 
 /// How long a scheduled run keeps retrying.
@@ -73,7 +75,7 @@ impl Job {
 pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, MachineError> {
     Ok(match std::env::var_os(variable).filter(|folder| !folder.is_empty()) {
         Some(folder) => folder.into(),
-        None => PathBuf::from(std::env::var_os("HOME").ok_or(MachineError::NoHome)?).join(usual),
+        None => PathBuf::from(std::env::var_os(crate::os::HOME_VARIABLE).ok_or(MachineError::NoHome)?).join(usual),
     })
 }
 
@@ -98,7 +100,7 @@ pub(super) fn systemctl() -> Command {
     let mut command = Command::new("systemctl");
     // After `su` or over some SSH setups, nothing points to the user's manager.
     if std::env::var_os("XDG_RUNTIME_DIR").is_none() {
-        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", rustix::process::getuid().as_raw()));
+        command.env("XDG_RUNTIME_DIR", format!("/run/user/{}", crate::os::user_id()));
     }
     command.arg("--user");
     command
@@ -112,7 +114,7 @@ pub(crate) fn program() -> Result<PathBuf, MachineError> {
 
 fn called_path() -> std::io::Result<PathBuf> {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
-    let running = std::env::current_exe()?.canonicalize()?;
+    let running = canonical(&std::env::current_exe()?)?;
     let called = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let places = match called.components().count() {
         1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
@@ -121,7 +123,7 @@ fn called_path() -> std::io::Result<PathBuf> {
     // Only the shell knows which links led to the working folder.
     let here = PathBuf::from(variable("PWD"));
     let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
-    let found = places.find(|place| place.canonicalize().is_ok_and(|real| real == running));
+    let found = places.find(|place| canonical(place).is_ok_and(|real| real == running));
     found.map_or(Ok(running), std::path::absolute)
 }
 
@@ -138,6 +140,16 @@ fn for_cron(word: &str) -> String {
 
 /// A launchd job that runs this command line daily and logs to a file below `home`.
 fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
+    let daily = format!(
+        "<key>StartCalendarInterval</key>\n  <dict>\n    <key>Hour</key>\n    <integer>{hour}</integer>\n    \
+         <key>Minute</key>\n    <integer>{minute}</integer>\n  </dict>\n  <key>Nice</key>\n  <integer>10</integer>\n  \
+         <key>LowPriorityIO</key>\n  <true/>"
+    );
+    launchd_job(name, words, &daily, home)
+}
+
+/// The same with any `keys` that say when it runs.
+pub(super) fn launchd_job(name: &str, words: impl Iterator<Item = String>, keys: &str, home: &str) -> String {
     let escaped = |word: String| word.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     let words: String = words.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();
     let log = escaped(format!("{home}/Library/Logs/{name}.log"));
@@ -145,9 +157,7 @@ fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute)
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
          <!DOCTYPE plist PUBLIC \"-//Apple//DTD PLIST 1.0//EN\" \"http://www.apple.com/DTDs/PropertyList-1.0.dtd\">\n\
          <plist version=\"1.0\">\n<dict>\n  <key>Label</key>\n  <string>{name}</string>\n  <key>ProgramArguments</key>\n  <array>\n{words}  \
-         </array>\n  <key>StartCalendarInterval</key>\n  <dict>\n    <key>Hour</key>\n    <integer>{hour}</integer>\n    \
-         <key>Minute</key>\n    <integer>{minute}</integer>\n  </dict>\n  <key>Nice</key>\n  <integer>10</integer>\n  \
-         <key>LowPriorityIO</key>\n  <true/>\n  <key>StandardOutPath</key>\n  <string>{log}</string>\n  \
+         </array>\n  {keys}\n  <key>StandardOutPath</key>\n  <string>{log}</string>\n  \
          <key>StandardErrorPath</key>\n  <string>{log}</string>\n</dict>\n</plist>"
     )
 }

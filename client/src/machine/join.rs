@@ -16,7 +16,8 @@ use super::agent::{self, OwnAgent};
 use super::error::{MachineError, step, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
-use super::node::{OwnNode, has_systemd};
+use super::node::OwnNode;
+use super::os::service;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::session::home::DEFAULT_VAULT;
@@ -275,8 +276,8 @@ impl<'a> Join<'a> {
         (settings.enabled, settings.time) = (true, time.or(nightly.time()).unwrap_or(settings.time));
         agent::entrust(vault, &settings, (host.environment.clock)())?;
         let (agent, program) = (OwnAgent::of(host.home)?, node.program()?);
-        let at_login = node.is_service() || !(self.no_service || has_systemd());
-        let installed = agent.install(&program, at_login, node.is_service());
+        let at_login = node.is_service() || !(self.no_service || service::is_available());
+        let installed = agent.login.install(&program, at_login, node.is_service());
         let why = installed.err().or(agent.start(&program)?.1);
         if why.is_some() || !node.is_service() {
             host.listener.tell(Notice::NoAgentService(why));

@@ -182,9 +182,10 @@ impl Nightly {
     /// device reads its snapshots without a passphrase.
     fn text(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<String, MachineError> {
         let shown = |path: &Path| path.to_string_lossy().into_owned();
-        let own: Vec<PathBuf> =
-            std::env::home_dir().map(|home| home.join(".cache")).into_iter().chain(secrets.to_vec()).collect();
-        let mut exclude: Vec<String> = outermost(&own, folders).iter().map(|path| shown(path)).collect();
+        let own: Vec<PathBuf> = [&crate::os::caches(), secrets].concat();
+        let is_unwanted = |own: &&PathBuf| secrets.contains(own) || !folders.iter().any(|kept| kept.starts_with(own));
+        let unwanted = Vec::from_iter(own.iter().filter(is_unwanted).cloned());
+        let mut exclude: Vec<String> = outermost(&unwanted, folders).iter().map(|path| shown(path)).collect();
         let paths = Value::from(folders.iter().map(|path| shown(path)).collect::<Vec<_>>());
         let Some((mut text, lists)) = self.read()? else {
             let (home, exclude) = (Value::from(shown(&self.home)), Value::from(exclude));

@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,13 +15,14 @@ use potluck_node::store::segments::disk::shelves;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text::same_name;
 use potluck_proto::{durable, os};
-use rustix::process::{Pid, Signal, geteuid, getuid, kill_process};
 
 use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
 use super::job::program;
-use super::{SERVICE_DATA, service};
+use super::os::{service, service_data};
+use super::service::erase_node;
 use crate::human;
+use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 use crate::session::Home;
 use crate::session::home::expanded;
 
@@ -46,33 +46,28 @@ pub(crate) struct OwnNode<'a> {
     listener: &'a dyn Listener,
 }
 
-pub(super) fn has_systemd() -> bool {
-    Path::new("/run/systemd/system").is_dir()
-}
-
 /// The folder of the node that `join` has set up for the vaults in `home`.
 fn own_node(home: &Path) -> Option<PathBuf> {
     let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
-    Some(own.read_link().unwrap_or(own))
+    Some(pointed(&own).unwrap_or(own))
 }
 
 /// The folder of this machine's node, for a command that names none.
 pub(crate) fn usual_folder() -> Option<PathBuf> {
-    let service = || Some(PathBuf::from(SERVICE_DATA)).filter(|data| data.is_dir());
+    let service = || Some(service_data()).filter(|data| data.is_dir());
     Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
 }
 
 /// Tells the node of the vaults in `home` until when it is to be quiet, if there is such a node.
 pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
     let Some(data) = own_node(home) else { return Ok(()) };
-    let file =
-        if data == Path::new(SERVICE_DATA) { service::PAUSE_FILE.into() } else { data.join(potluck_node::core::PAUSE) };
+    let file = if data == service_data() { service::pause_file() } else { data.join(potluck_node::core::PAUSE) };
     fs::write(file, until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string())
 }
 
 /// Whether this user needs sudo for the node in `data`.
 pub(crate) fn needs_sudo(data: &Path) -> bool {
-    data == Path::new(SERVICE_DATA) && !geteuid().is_root()
+    data == service_data() && service::USES_SUDO && !is_root()
 }
 
 /// The terms of an invite for a node and a vault.
@@ -91,7 +86,7 @@ impl<'a> OwnNode<'a> {
         let data = named.map(expanded).or_else(|| own_node(&home));
         Ok(Self {
             is_meant: data.is_some(),
-            data: std::path::absolute(data.unwrap_or_else(|| SERVICE_DATA.into()))?,
+            data: std::path::absolute(data.unwrap_or_else(service_data))?,
             home,
             listener: host.listener,
         })
@@ -103,7 +98,7 @@ impl<'a> OwnNode<'a> {
         if known.is_meant && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
         }
-        if !found.is_meant && (no_service || !has_systemd()) {
+        if !found.is_meant && (no_service || !service::is_available()) {
             return Ok(Self { data: found.home.join(OWN), ..found });
         }
         if needs_sudo(&found.data) {
@@ -113,7 +108,7 @@ impl<'a> OwnNode<'a> {
     }
 
     pub(crate) fn is_service(&self) -> bool {
-        self.data == Path::new(SERVICE_DATA)
+        self.data == service_data()
     }
 
     pub(crate) fn data(&self) -> &Path {
@@ -135,7 +130,7 @@ impl<'a> OwnNode<'a> {
     /// This program, run by root or by this user.
     fn own_command(as_root: bool) -> Result<Command, MachineError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
-        if !as_root || geteuid().is_root() {
+        if !as_root || !service::USES_SUDO || is_root() {
             return Ok(Command::new(program));
         }
         let mut sudo = Command::new("sudo");
@@ -144,7 +139,7 @@ impl<'a> OwnNode<'a> {
     }
 
     fn command(&self, verb: &str) -> Result<Command, MachineError> {
-        let is_closed = rustix::fs::access(&self.data, rustix::fs::Access::WRITE_OK).is_err();
+        let is_closed = service::USES_SUDO && !may_write(&self.data);
         let mut command = Self::own_command(self.is_service() && is_closed)?;
         command.arg("node").args(verb.split(' ')).arg("--data").arg(&self.data);
         Ok(command)
@@ -232,7 +227,7 @@ impl<'a> OwnNode<'a> {
         for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_modes(folder)) {
             self.listener.tell(Notice::NoModes { folder, has_keys: !disks.contains(folder) });
         }
-        let linked = || if own.exists() { Ok(()) } else { std::os::unix::fs::symlink(&self.data, &own) };
+        let linked = || if own.exists() { Ok(()) } else { point(&own, &self.data) };
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
@@ -246,7 +241,7 @@ impl<'a> OwnNode<'a> {
     /// Starts the node, `anew` even if it runs, and waits until it answers. It looks for members at the `doors`.
     pub(super) fn start(&self, anew: bool, doors: &[String]) -> Result<About, MachineError> {
         if self.is_service() {
-            let user = format!("--user={}", getuid().as_raw());
+            let user = format!("--user={}", user_id());
             self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
             self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
         } else if anew {
@@ -282,9 +277,8 @@ impl<'a> OwnNode<'a> {
 
     fn start_own(&self) -> Result<Child, MachineError> {
         let mut run = self.command("run")?;
-        // A group of its own keeps Ctrl-C and the end of the terminal away from it.
-        run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?).process_group(0);
-        let node = run.current_dir("/").spawn().map_err(step("cannot start the node"))?;
+        run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
+        let node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
         fs::write(self.home.join(PID), node.id().to_string())?;
         Ok(node)
     }
@@ -295,11 +289,11 @@ impl<'a> OwnNode<'a> {
             return Ok(());
         }
         let pid = self.own_process().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
-        kill_process(pid, Signal::TERM).map_err(step("cannot stop the node"))?;
+        os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
         let over = Instant::now() + PATIENCE;
         while runs() {
             if Instant::now() >= over {
-                return Err(MachineError::DoesNotStop(pid.as_raw_nonzero().get()));
+                return Err(MachineError::DoesNotStop(pid));
             }
             std::thread::sleep(PAUSE);
         }
@@ -307,12 +301,9 @@ impl<'a> OwnNode<'a> {
     }
 
     /// The process that [`OwnNode::start_own`] has made. After a reboot, another may have its number.
-    fn own_process(&self) -> Option<Pid> {
-        let pid = fs::read_to_string(self.home.join(PID)).ok()?;
-        let by_ps = || Command::new("ps").args(["-ww", "-o", "args=", "-p", &pid]).output().map(|ps| ps.stdout);
-        let line = fs::read(format!("/proc/{pid}/cmdline")).or_else(|_| by_ps()).ok()?;
-        let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        line.contains(&format!("node run --data {}", self.data.display())).then(|| Pid::from_raw(pid.parse().ok()?))?
+    fn own_process(&self) -> Option<u32> {
+        let pid = fs::read_to_string(self.home.join(PID)).ok()?.parse().ok()?;
+        runs_with(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
     }
 
     /// Hands all shards to other nodes. The node's command writes its `progress` there.
@@ -324,13 +315,13 @@ impl<'a> OwnNode<'a> {
     /// Stops the node for good, and with `erase` deletes it.
     pub(super) fn remove(&self, erase: bool) -> Result<(), MachineError> {
         let own = self.home.join(OWN);
-        let is_linked = self.data == own || own.read_link().is_ok_and(|data| data == self.data);
+        let is_linked = self.data == own || pointed(&own).is_some_and(|data| data == self.data);
         if self.is_service() {
             self.service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
             self.stop_own()?;
             if erase {
-                service::erase_node(&self.data)?;
+                erase_node(&self.data)?;
             }
         }
         if erase && is_linked {

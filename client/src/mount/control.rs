@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-use crate::volume::staging::Waiting;
+use potluck_engine::volume::staging::Waiting;
 
 pub(super) const SOCKET: &str = "socket";
 

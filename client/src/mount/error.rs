@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::ExitCode;
 use crate::human;
 use crate::session::SessionError;
-use crate::volume::UploadError;
-use crate::volume::staging::StagingError;
+use potluck_engine::volume::UploadError;
+use potluck_engine::volume::staging::StagingError;
 
 /// Why a mount, or a command on one, failed. Staged changes are kept in every case.
 #[derive(Debug, thiserror::Error)]

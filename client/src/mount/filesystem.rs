@@ -26,8 +26,10 @@ use tokio::sync::{Semaphore, oneshot};
 use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
-use crate::volume::view::{Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule};
-use crate::volume::{Volume, VolumeError};
+use potluck_engine::volume::view::{
+    Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
+};
+use potluck_engine::volume::{Volume, VolumeError};
 
 /// Most requests that wait at once.
 const AT_ONCE: usize = 256;
@@ -374,7 +376,7 @@ impl Filesystem for Mounted {
     ) {
         use rustix::fs::FallocateFlags;
 
-        use crate::volume::view::Allocation;
+        use potluck_engine::volume::view::Allocation;
 
         let mode = FallocateFlags::from_bits_retain(mode as u32);
         let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;

@@ -15,9 +15,9 @@ use super::kernel::Attachment;
 use super::news::{News, amount};
 use super::place::Place;
 use crate::session::{Session, State};
-use crate::volume::settings::Settings;
-use crate::volume::staging::{Scope, Staging};
-use crate::volume::{Event, Volume};
+use potluck_engine::volume::settings::Settings;
+use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::{Event, Volume};
 
 /// Most callers that are served at once. Others wait in the kernel's queue.
 const CALLERS_LIMIT: usize = 64;

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use super::error::{MountError, own_thread};
 use super::news::News;
-use crate::os::mount_table;
 use crate::session::VaultFolder;
 use crate::session::home::OF_MOUNTS;
+use potluck_engine::os::mount_table;
 
 const DEVICE: &str = "/dev/fuse";
 

@@ -9,10 +9,10 @@ use super::error::MountError;
 use super::keeper::Keeper;
 use super::news::{EVENTS_LIMIT, News};
 use super::place::{Claim, Place};
-use crate::os::mount_table;
 use crate::session::Session;
-use crate::volume::settings::Settings;
-use crate::volume::staging::{Scope, Staging};
+use potluck_engine::os::mount_table;
+use potluck_engine::volume::settings::Settings;
+use potluck_engine::volume::staging::{Scope, Staging};
 
 /// The first and the longest pause between attempts in the background.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use super::place::Place;
 use crate::human;
-use crate::volume::Event;
-use crate::volume::staging::Waiting;
+use potluck_engine::volume::Event;
+use potluck_engine::volume::staging::Waiting;
 
 /// Most events that wait to be told.
 pub(super) const EVENTS_LIMIT: usize = 256;

@@ -22,7 +22,7 @@ use super::error::{MountError, own_thread};
 use crate::human;
 use crate::session::home::STAGING;
 use crate::session::{Session, VaultFolder};
-use crate::volume::staging::{Staging, StagingError};
+use potluck_engine::volume::staging::{Staging, StagingError};
 
 /// The file with the vault's id, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
 
 use crate::vault::entry::Kind;
-use crate::volume::VolumeError;
-use crate::volume::view::{NewTime, Stat, nanoseconds};
+use potluck_engine::volume::VolumeError;
+use potluck_engine::volume::view::{NewTime, Stat, nanoseconds};
 
 /// Preferred size of reads and writes, in bytes: the most that the kernel sends in one request.
 const IO_SIZE: u32 = 1 << 20;

@@ -9,7 +9,7 @@ use fuser::{Errno, Request};
 use rustix::process::Signal;
 
 use super::translate::errno;
-use crate::volume::VolumeError;
+use potluck_engine::volume::VolumeError;
 
 /// Interval between two looks.
 const LOOK: Duration = Duration::from_millis(200);

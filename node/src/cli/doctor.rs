@@ -18,13 +18,26 @@ const FRESH: Duration = Duration::from_secs(1);
 const NO_WAY: u8 = 5;
 
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
+    // These come first, as they may be why the node does not answer.
+    let checks = crate::os::examine(&args.own.data);
+    for check in &checks {
+        match check {
+            Ok(_) if args.json => {}
+            Ok(good) => say!("- {good}"),
+            Err(flaw) => eprintln!("warning: {flaw}"),
+        }
+    }
     let operator = Operator::connect(&args.own.data)?;
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let status = operator.status().await?;
     let found = status.reach.context("the node does not say how it is reached")?;
     operator.close().await;
     if args.json {
-        say!("{:#}", reach::json(&found));
+        let mut all = reach::json(&found);
+        if !checks.is_empty() {
+            all["flaws"] = checks.into_iter().filter_map(Result::err).collect();
+        }
+        say!("{all:#}");
     } else {
         for finding in &found.findings {
             say!("- {finding}");

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
-use crate::os::network_table;
+use crate::os::{self, network_table};
 
 /// Flags of IPv6 addresses that should not be advertised: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
 const FLEETING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
@@ -35,10 +35,11 @@ pub(crate) struct Route {
 impl Route {
     pub(crate) fn find(family: Family) -> Option<Self> {
         let own = own_address(family)?;
-        let (router, interface) = match own {
-            IpAddr::V4(_) => (ipv4_router(&network_table("route"))?, 0),
-            IpAddr::V6(own) => ipv6_router(own, &network_table("if_inet6"), &network_table("ipv6_route"))?,
+        let listed = match own {
+            IpAddr::V4(_) => ipv4_router(&network_table("route")).map(|router| (router, 0)),
+            IpAddr::V6(own) => ipv6_router(own, &network_table("if_inet6"), &network_table("ipv6_route")),
         };
+        let (router, interface) = listed.or_else(|| os::router(own))?;
         // If a tunnel carries all traffic, the source address is the tunnel's, which the router cannot reach.
         (family == Family::V6 || source(router) == Some(own)).then_some(Self { own, router, interface })
     }

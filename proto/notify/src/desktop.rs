@@ -9,6 +9,14 @@ use tokio::process::Command;
 const SERVICE: &str = "org.freedesktop.Notifications";
 const APPLE_SCRIPT: &str = "on run a\ndisplay notification (item 2 of a) with title (item 1 of a)\nend run";
 
+/// It takes the words from its environment, so that they stay text. The name is PowerShell's own, which is registered.
+const TOAST: &str = "$ErrorActionPreference = 'Stop'; \
+    $m = [Windows.UI.Notifications.ToastNotificationManager, Windows.UI.Notifications, ContentType = WindowsRuntime]; \
+    $x = $m::GetTemplateContent('ToastText02'); $t = @($x.GetElementsByTagName('text')); \
+    $t[0].InnerText = $env:POTLUCK_TITLE; $t[1].InnerText = $env:POTLUCK_TEXT; \
+    $n = $m::CreateToastNotifier('{1AC14E77-02E7-4E5D-B744-2EB1AE5198B7}\\WindowsPowerShell\\v1.0\\powershell.exe'); \
+    $n.Show([Windows.UI.Notifications.ToastNotification]::new($x))";
+
 pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result<(), String> {
     // A body is markup, and a title is not.
     let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -20,9 +28,12 @@ pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result
         ("busctl", [&call[..], &["Potluck", "0", "drive-harddisk", title, &body, "0", "0", expiry]].concat()),
         ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &unescapable]),
         ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
+        ("powershell", vec!["-NoProfile", "-NonInteractive", "-Command", TOAST]),
     ];
     for (program, words) in ways {
-        match Command::new(program).args(words).stdin(Stdio::null()).kill_on_drop(true).output().await {
+        let mut command = Command::new(program);
+        command.args(words).envs([("POTLUCK_TITLE", title), ("POTLUCK_TEXT", text)]);
+        match command.stdin(Stdio::null()).kill_on_drop(true).output().await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{program}: {error}")),
             Ok(done) if done.status.success() => return Ok(()),

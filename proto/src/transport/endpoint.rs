@@ -43,7 +43,7 @@ impl Endpoint {
         let failed = |source| BindError::Socket { address, source };
         in_runtime()?;
         let runtime: Arc<dyn quinn::Runtime> = Arc::new(quinn::TokioRuntime);
-        let socket = runtime.wrap_udp_socket(socket::bind(address).map_err(failed)?).map_err(failed)?;
+        let socket = socket::open(address, &*runtime).map_err(failed)?;
         let endpoint = Self::with_socket(socket, runtime, None, identity, gate, limits)?;
         endpoint.knock_with(move |to, packet| socket::send_aside(address, to, packet));
         Ok(endpoint)

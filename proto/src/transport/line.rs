@@ -2,6 +2,7 @@
 
 pub(in crate::transport) mod allowance;
 pub(in crate::transport) mod congestion;
+pub(in crate::transport) mod plain;
 pub(in crate::transport) mod rate;
 pub(in crate::transport) mod silent;
 pub(in crate::transport) mod socket;

@@ -16,6 +16,7 @@ mod quota;
 mod repair;
 mod routers;
 mod short;
+mod sleep;
 mod sweep_model;
 mod theft;
 mod transport;

@@ -9,6 +9,7 @@ mod parent;
 mod pass;
 mod related;
 mod screened;
+mod skipped;
 mod source;
 mod stat;
 
@@ -26,6 +27,7 @@ pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
+use crate::os::process::Wakefulness;
 use crate::session::{
     Committed, Draft, ListedSnapshot, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss,
 };
@@ -116,6 +118,7 @@ pub struct Backup<'a> {
 /// A backup that has started. Other backups of the same paths wait until this is dropped.
 pub struct Started {
     _lock: Option<Lock>,
+    _awake: Wakefulness,
     begun: Instant,
     header: Snapshot,
 }
@@ -147,7 +150,7 @@ impl<'a> Backup<'a> {
         };
         self.session.outlast(OUTAGE);
         screened::begin(self.session, self.source);
-        Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
+        Ok(Started { _lock: lock, _awake: Wakefulness::begin(), begun: Instant::now(), header: self.header() })
     }
 
     /// Stores the source and commits the snapshot.
@@ -214,6 +217,9 @@ impl<'a> Backup<'a> {
         let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
+        if complete {
+            pass.skipped.finish(reporter);
+        }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
     }
 

@@ -8,7 +8,8 @@ use zeroize::Zeroizing;
 
 use super::secrets::{HEAD_LEN, SEARCHED, Secret, Secrets, may_hold_one};
 use crate::os::files::{hole_end, open_unfollowed};
-use crate::os::{FileAt, FileMetadata};
+use crate::os::metadata::stat;
+use crate::os::{FileAt, FileIdentity, FileMetadata};
 use crate::session::Holes;
 
 /// The unit of `st_blocks`, in bytes.
@@ -107,15 +108,13 @@ pub(super) fn is_empty_folder(path: &Path) -> bool {
 
 /// Whether a folder is on another file system than the folder above it. Looking inside wakes an automounter.
 pub(super) fn is_mount_point(folder: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let device = |path: &Path| stat(path).ok().map(|metadata| metadata.dev());
     device(&folder.join(".")).zip(folder.parent().and_then(device)).is_some_and(|(own, above)| own != above)
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Write;
-
-    use rustix::fs::{CWD, FileType, Mode};
 
     use super::*;
 
@@ -139,8 +138,11 @@ mod tests {
         assert_eq!(io::read_to_string(bounded("/proc/version")).unwrap(), fs::read_to_string("/proc/version").unwrap());
     }
 
+    #[cfg(unix)]
     #[test]
     fn a_pipe_in_the_place_of_a_file_is_not_waited_for() {
+        use rustix::fs::{CWD, FileType, Mode};
+
         let folder = tempfile::tempdir().unwrap();
         let (pipe, link, file) = (folder.path().join("pipe"), folder.path().join("link"), folder.path().join("file"));
         rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();

@@ -1,10 +1,13 @@
 //! Joining, resolving and normalizing paths.
 
 use std::borrow::Cow;
+use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};
 
+use potluck_proto::os::canonical;
 use potluck_proto::text;
 
+use crate::os::{NameBytes, names};
 use crate::session::home::expanded;
 
 /// The two absolute forms of a typed path: as written, and with links among its ancestors resolved, as a backup records
@@ -12,9 +15,14 @@ use crate::session::home::expanded;
 pub fn absolute(path: &Path) -> [PathBuf; 2] {
     let path = expanded(path.into());
     let path = std::path::absolute(&path).unwrap_or(path);
-    let followed = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    let followed = |above: &Path| Some(canonical(above).ok()?.join(path.strip_prefix(above).ok()?));
     let followed = path.ancestors().skip(1).find_map(followed);
     [without_dots(&path), without_dots(followed.as_ref().unwrap_or(&path))]
+}
+
+/// A local path in the form that a snapshot has. It differs only on Windows.
+pub fn as_stored(path: &Path) -> PathBuf {
+    OsStr::from_bytes(&names::stored(path)).into_owned().into()
 }
 
 /// Removes `.`, `..` and redundant slashes.

@@ -46,7 +46,7 @@ impl Pattern {
 
     /// The pattern for exactly this absolute path.
     pub fn path(path: &str) -> Self {
-        Self { text: literal(path), line: None, is_path: true }
+        Self { text: literal(&paths::as_stored(path.as_ref()).to_string_lossy()), line: None, is_path: true }
     }
 
     /// The pattern in quotes, with its origin, for messages.

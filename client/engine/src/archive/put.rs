@@ -20,7 +20,7 @@ use super::secrets::{Secret, Secrets};
 use super::upload::{OpenStream, checkpoint};
 use super::vanished::Vanished;
 use super::walk::{Found, Walk};
-use crate::os::{FileMetadata, OwnedNameBytes};
+use crate::os::{FileMetadata, names};
 use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored, Writer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -206,7 +206,7 @@ impl Upload<'_> {
         if kind.is_symlink() {
             match std::fs::read_link(&found.path) {
                 Ok(link) => {
-                    let entry = Entry::symlink(link.into_os_string().into_vec());
+                    let entry = Entry::symlink(names::slashed(&link).into_owned());
                     writer.put_entry(key, Entry { mode: meta.mode, mtime_ns: meta.mtime_ns, ..entry }).await?;
                 }
                 Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}

@@ -72,6 +72,10 @@ pub enum Event<'a> {
     Lost { path: &'a Path, nth: u64 },
     /// This file changed while it was read. It was stored as read.
     ChangedWhileRead(&'a Path),
+    /// Other programs keep this many `files` locked, as at the last backup. The file `list` names them.
+    StillInUse { files: u64, list: &'a Path },
+    /// This many files are only in a cloud, and were not read.
+    Placeholders(u64),
     /// The backup skipped a node's store in this folder.
     NodeStore(&'a Path),
     /// The job skipped this folder, in which a mount shows its vault's snapshots.
@@ -86,7 +90,7 @@ pub enum Event<'a> {
     Advanced(u64),
     /// A different file at `path` was replaced, or would be in a dry run.
     Replaced { path: &'a Path, nth: u64 },
-    /// `key` is restored as `path`, because the target cannot tell its name from another one.
+    /// `key` is restored as `path`, because the target cannot hold its name, or tell it from another one.
     Renamed { key: &'a [u8], path: &'a Path, nth: u64 },
     /// `key` had extended attributes that the snapshot lacks.
     XattrsMissing { key: &'a [u8], nth: u64 },

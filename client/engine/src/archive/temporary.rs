@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use potluck_proto::os::private_file;
 
-use crate::os::{NameBytes, OwnedNameBytes};
+use crate::os::{FileMetadata, NameBytes};
 use crate::os::{files, process};
-use crate::vault::path::PATH_LIMIT;
 
 /// Precedes the process id at the end of a temporary name.
 const MARKER: &str = ".potluck-";
@@ -28,12 +27,8 @@ pub struct TempFile {
 
 impl TempFile {
     pub fn new(place: &Path) -> io::Result<Self> {
-        let name = OsString::from_vec([prefix(place), std::process::id().to_string().into()].concat());
-        let mut path = place.with_file_name(&name);
-        let folder = place.parent().filter(|_| path.as_os_str().len() >= PATH_LIMIT).map(fs::File::open).transpose()?;
-        if let Some(folder) = &folder {
-            path = files::path_through(folder, &name);
-        }
+        let name = [prefix(place), std::process::id().to_string().into()].concat();
+        let (path, folder) = files::short_way(place.with_file_name(OsStr::from_bytes(&name)))?;
         let open = || private_file().read(true).write(true).create_new(true).open(&path);
         let file = open().or_else(|error| {
             // An earlier process with the same id left this file.
@@ -47,7 +42,7 @@ impl TempFile {
 
     /// Renames the file to `place`, replacing any file there.
     pub fn finish(mut self, place: &Path) -> io::Result<()> {
-        fs::rename(&self.path, place)?;
+        files::replace(&self.path, place)?;
         self.finished = true;
         Ok(())
     }
@@ -66,8 +61,8 @@ fn prefix(place: &Path) -> Vec<u8> {
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
     let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
     files::make_folder(&trial, 0o700)?;
-    let made = fs::File::create_new(trial.join(name));
-    let collides = made.map(|_| others.iter().any(|other| trial.join(other).exists()));
+    let made = fs::File::create_new(trial.join(name)).map(drop);
+    let collides = made.map(|()| others.iter().any(|other| trial.join(other).exists()));
     fs::remove_dir_all(&trial)?;
     collides
 }
@@ -80,7 +75,7 @@ pub(super) fn older(place: &Path) -> Option<fs::File> {
     let left = entries.filter(|entry| is_of_it(&entry.file_name()));
     let longest = left.max_by_key(|entry| entry.metadata().map_or(0, |metadata| metadata.len()));
     let path = longest.map_or_else(|| place.to_path_buf(), |entry| entry.path());
-    let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file());
+    let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder());
     if is_file { fs::File::open(path).ok() } else { None }
 }
 

@@ -8,8 +8,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::os::FileMetadata;
+use crate::os::FileIdentity;
 use crate::os::files::is_gone;
+use crate::os::metadata::stat;
 
 /// Most fruitless listings of one folder. A share may list thousands of names that it cannot open.
 const RELIST_LIMIT: u32 = 16;
@@ -44,7 +45,7 @@ impl Vanished {
     pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
         let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
-        let nearest = upwards.find_map(|(folder, name)| Some((folder, name, fs::metadata(folder).ok()?.dev())));
+        let nearest = upwards.find_map(|(folder, name)| Some((folder, name, stat(folder).ok()?.dev())));
         let Some((folder, name, _)) = nearest.filter(|(.., device)| *device == origin.device) else { return false };
         if self.folder != folder || (self.names.contains(name) && self.misses < RELIST_LIMIT) {
             let names = fs::read_dir(folder).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
@@ -59,17 +60,19 @@ impl Vanished {
 
 #[cfg(test)]
 mod tests {
-    use rustix::io::Errno;
-
     use super::*;
+
+    fn missing() -> io::Error {
+        fs::metadata("no such file").unwrap_err()
+    }
 
     #[test]
     fn only_what_its_folder_has_no_more_is_gone() {
         let named = tempfile::tempdir().unwrap();
         fs::write(named.path().join("listed"), "").unwrap();
-        let device = named.path().metadata().unwrap().dev();
+        let device = stat(named.path()).unwrap().dev();
         let has = |path: &str, device, depth| {
-            Vanished::default().has(&named.path().join(path), Some(Origin { device, depth }), &Errno::NOENT.into())
+            Vanished::default().has(&named.path().join(path), Some(Origin { device, depth }), &missing())
         };
         assert!(has("file", device, 1) && has("folder/file", device, 2));
         assert!(!has("listed", device, 1), "a name that cannot be opened");
@@ -82,8 +85,8 @@ mod tests {
         let named = tempfile::tempdir().unwrap();
         let (path, mut vanished) = (named.path().join("listed"), Vanished::default());
         fs::write(&path, "").unwrap();
-        let origin = Origin::inside(None, named.path().metadata().unwrap().dev());
-        assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.has(&path, Some(origin), &Errno::NOENT.into())));
+        let origin = Origin::inside(None, stat(named.path()).unwrap().dev());
+        assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.has(&path, Some(origin), &missing())));
         assert_eq!(vanished.misses, RELIST_LIMIT);
     }
 }

@@ -1,7 +1,6 @@
 //! The walker of local folders. It yields each folder before its contents and holds only one branch in memory.
 
 use std::ffi::OsString;
-use std::fs::{self, Metadata};
 use std::io::{self};
 use std::path::{Path, PathBuf};
 
@@ -9,8 +8,12 @@ use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
-use crate::os::{FileMetadata, NameBytes, mount_table};
+use crate::os::metadata::{Stat, lstat, stat};
+use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
 use crate::session::home::{OF_MOUNTS, is_vault_folder};
+
+/// Two of [`FileMetadata::flags`].
+const HIDDEN_SYSTEM: u32 = 2 | 4;
 
 #[derive(Debug)]
 pub struct Found {
@@ -18,7 +21,7 @@ pub struct Found {
     /// In a backup, the path without its leading slash; a folder's ends in one. In a copy, relative to the start.
     pub key: Vec<u8>,
     /// A link's metadata describes the link itself.
-    pub metadata: Metadata,
+    pub metadata: Stat,
     /// It is a mount point.
     pub(super) mounted: bool,
     /// The user has named this very path.
@@ -31,7 +34,7 @@ pub struct Found {
 impl Found {
     /// The length in bytes of a regular file, and 0 for anything else.
     pub fn size(&self) -> u64 {
-        if self.metadata.is_file() { self.metadata.len() } else { 0 }
+        if self.metadata.is_file() && !self.metadata.is_placeholder() { self.metadata.len() } else { 0 }
     }
 }
 
@@ -79,8 +82,8 @@ pub struct Walk<'a> {
 
 /// The snapshot key of an absolute path.
 pub(super) fn key_of(path: &Path, is_dir: bool) -> Vec<u8> {
-    let path = path.as_os_str().as_bytes();
-    let path = path.strip_prefix(b"/").unwrap_or(path);
+    let path = names::stored(path);
+    let path = path.strip_prefix(b"/").unwrap_or(&path);
     [path, if is_dir && !path.is_empty() { b"/" } else { b"" }].concat()
 }
 
@@ -95,7 +98,7 @@ impl<'a> Walk<'a> {
         let mut stack: Vec<Next> = Vec::new();
         let mut last: Vec<u8> = Vec::new();
         for root in roots {
-            let metadata = fs::symlink_metadata(root).ok();
+            let metadata = lstat(root).ok();
             let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
             let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
             above.reverse();
@@ -138,10 +141,9 @@ impl<'a> Walk<'a> {
         next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    fn visit(&mut self, next: &Next) -> io::Result<Metadata> {
+    fn visit(&mut self, next: &Next) -> io::Result<Stat> {
         let is_copy = matches!(self.rules, Rules::Copy(_));
-        let metadata =
-            if is_copy && next.origin.is_none() { next.path.metadata() } else { next.path.symlink_metadata() }?;
+        let metadata = if is_copy && next.origin.is_none() { stat(&next.path) } else { lstat(&next.path) }?;
         if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
             return Err(io::Error::other("its kind changed during the backup"));
         }
@@ -153,7 +155,7 @@ impl<'a> Walk<'a> {
     }
 
     fn children(&mut self, folder: &Next, device: u64) -> io::Result<Vec<Next>> {
-        let entries = fs::read_dir(&folder.path)?.map(|entry| {
+        let entries = files::list(&folder.path)?.map(|entry| {
             let entry = entry?;
             // An error with one entry shows up when that entry is visited.
             Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
@@ -184,6 +186,7 @@ impl<'a> Walk<'a> {
         }
         match self.rules {
             Rules::Backup(filter) => {
+                names.retain(|(name, _)| !files::is_systems_own(&folder.path, name));
                 if folder.origin.is_some() && has_store(&folder.path, names) {
                     self.stores.push(folder.path.clone());
                     // The store's folder may be a whole disk that holds the user's files too.
@@ -225,8 +228,10 @@ impl Iterator for Walk<'_> {
             };
             if let Rules::Backup(filter) = self.rules {
                 let too_large = filter.excludes.larger_than.is_some_and(|most| metadata.len() > most);
+                // Windows makes these for old programs, and a user could not restore them.
+                let is_legacy = metadata.is_symlink() && metadata.flags() == Some(HIDDEN_SYSTEM);
                 // The root has no entry of its own.
-                if (metadata.is_file() && too_large) || next.key.is_empty() {
+                if (metadata.is_file() && too_large) || is_legacy || next.key.is_empty() {
                     continue;
                 }
             }
@@ -242,6 +247,8 @@ impl Iterator for Walk<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::archive::filter::{CACHE_MARK, Excludes};
     use crate::archive::patterns::{Pattern, Patterns};
@@ -279,6 +286,7 @@ mod tests {
         assert_eq!(names(&root, &Filter { patterns, excludes, ..Filter::default() }), left);
     }
 
+    #[cfg(unix)]
     #[test]
     fn folders_come_before_their_contents_and_links_are_not_followed() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,7 +1,5 @@
 //! Reads Linux's mount table. Nothing here touches a mount, because it may be dead.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -18,6 +16,9 @@ pub struct Mount {
 
 /// All mounts, the oldest first.
 pub fn all() -> Vec<Mount> {
+    if !cfg!(target_os = "linux") {
+        return Vec::new();
+    }
     let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     table.split(|byte| *byte == b'\n').filter_map(parse).collect()
 }
@@ -52,7 +53,7 @@ fn unescaped(path: &[u8]) -> Option<PathBuf> {
         plain.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
         plain.extend(rest);
     }
-    Some(OsString::from_vec(plain).into())
+    Some(super::names::decoded(&plain).into_owned().into())
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //!
 //! It writes only into a scratch folder, one file at a time.
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,7 +15,7 @@ use super::{Notice, Observer, TaskError};
 use crate::archive::{Restore, RestoreOptions, readable_snapshots};
 use crate::exit::ExitCode;
 use crate::human;
-use crate::os::{FileMetadata, NameBytes};
+use crate::os::{FileMetadata, names};
 use crate::session::{Home, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 
@@ -152,8 +151,8 @@ async fn sample(reader: &Reader, count: usize, largest: u64) -> Result<Vec<(Byte
 
 /// The local file of which this is the backup, if its size and time are still the same.
 fn unchanged(key: &[u8], entry: &Entry) -> Option<PathBuf> {
-    let path = Path::new("/").join(OsStr::from_bytes(key));
-    let found = path.symlink_metadata().ok()?;
+    let path = names::local(key)?;
+    let found = path.symlink_metadata().ok().filter(|found| !found.is_placeholder())?;
     (found.is_file() && found.len() == entry.size && found.mtime_ns() == entry.mtime_ns).then_some(path)
 }
 

@@ -26,7 +26,7 @@ pub async fn find_of_machine(reader: &Reader, path: &OsStr) -> Result<(Bytes, En
     match find(reader, path).await {
         Err(SessionError::NotFound(_) | SessionError::Path(_)) => {
             let [_, followed] = paths::absolute(Path::new(path));
-            find(reader, followed.as_os_str()).await
+            find(reader, paths::as_stored(&followed).as_os_str()).await
         }
         found => found,
     }

@@ -8,7 +8,7 @@ use potluck_proto::text;
 
 use super::tags::each_tag;
 use super::{Notice, Observer, TaskError};
-use crate::archive::paths::{absolute, composed};
+use crate::archive::paths::{absolute, as_stored, composed};
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{ListedSnapshot, Session, latest};
@@ -54,7 +54,8 @@ impl SnapshotFilter {
         for path in &self.path {
             let [written, followed] = absolute(path);
             // A backup of standard input has a name instead of a path.
-            let forms = [path, &written, &followed].map(|form| composed(form.as_os_str().as_bytes()));
+            let forms = [path, &written, &followed].map(|form| as_stored(form));
+            let forms = forms.each_ref().map(|form| composed(form.as_os_str().as_bytes()));
             let has =
                 |kept: &ListedSnapshot, form: &[u8]| kept.snapshot.paths.iter().any(|path| composed(path) == form);
             // Only the most literal form that is known counts: `forget` must not thin out a second group.
@@ -87,7 +88,7 @@ fn covers(snapshot: &Snapshot, path: &Path) -> bool {
 /// What a typed path may mean: a path from the root, or one from the working folder.
 fn forms(path: &OsString) -> [PathBuf; 2] {
     let [_, followed] = absolute(Path::new(path));
-    [Path::new("/").join(path), followed]
+    [Path::new("/").join(path), as_stored(&followed)]
 }
 
 /// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
@@ -184,7 +185,7 @@ pub fn others<'k>(
         };
         let is_told = |path: &[u8]| {
             told.iter().filter(|told| !is_dwarfed(&told.snapshot)).any(|told| {
-                told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(OsStr::from_bytes(path)))
+                told.snapshot.host == other.snapshot.host && covers(&told.snapshot, Path::new(&OsStr::from_bytes(path)))
             })
         };
         if told.len() <= NAMED && !other.snapshot.paths.iter().all(|path| is_told(path)) {

@@ -17,6 +17,7 @@ const TAG_SPARSE: u64 = 14;
 const TAG_LACKING: u64 = 15;
 const TAG_ABOVE: u64 = 19;
 const TAG_ATIME: u64 = 20;
+const TAG_FLAGS: u64 = 22;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -79,6 +80,19 @@ impl Attributes {
             decoder.finish()?;
         }
         Ok(attributes)
+    }
+
+    /// The attributes that the file had on Windows.
+    pub(crate) fn flags(entry: &Entry) -> Option<u32> {
+        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_FLAGS)?;
+        Decoder::new(value).varint("flags").ok()?.try_into().ok()
+    }
+
+    /// Adds them to a new entry.
+    pub(crate) fn give_flags(entry: &mut Entry, flags: u32) {
+        let mut encoder = Encoder::new();
+        encoder.varint(flags.into());
+        entry.other.push((TAG_FLAGS, encoder.into_bytes().into()));
     }
 
     /// Replaces an entry's attributes with these.

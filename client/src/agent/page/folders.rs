@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde_json::{Value, json};
 
+use crate::agent::selection::on_disk;
+use crate::archive::paths::as_stored;
+
 const FOLDERS_LIMIT: usize = 2000;
 
 /// After this time a folder's size is "at least".
@@ -14,18 +17,19 @@ const SIZE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The folders in one; by default in the user's home. A profile cannot name those whose names are not text.
 pub(super) fn list(path: Option<PathBuf>) -> anyhow::Result<Value> {
-    let path = path.or_else(std::env::home_dir).filter(|path| path.is_absolute()).unwrap_or_else(|| "/".into());
+    let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
+    let Some(path) = on_disk(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
     let entries = fs::read_dir(&path).with_context(|| format!("{} cannot be read", path.display()))?.flatten();
     let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let mut names =
         Vec::from_iter(folders.filter_map(|entry| entry.file_name().into_string().ok()).take(FOLDERS_LIMIT));
     names.sort_by_cached_key(|name| (name.starts_with('.'), name.to_lowercase()));
-    Ok(json!({ "path": path.to_string_lossy(), "names": names }))
+    Ok(json!({ "path": as_stored(&path).to_string_lossy(), "names": names }))
 }
 
 pub(super) fn size(path: PathBuf) -> Value {
     let (begun, mut bytes) = (Instant::now(), 0_u64);
-    let mut open = Vec::from_iter(fs::read_dir(path));
+    let mut open = Vec::from_iter(on_disk(&path).and_then(|path| fs::read_dir(path).ok()));
     while begun.elapsed() < SIZE_DEADLINE
         && let Some(folder) = open.last_mut()
     {

@@ -2,8 +2,6 @@
 //!
 //! Only the page's own files may run scripts. All else is sandboxed, whatever its route and its type.
 
-use std::net::SocketAddr;
-
 use axum::extract::{ConnectInfo, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
@@ -48,25 +46,4 @@ pub(super) fn bearer(headers: &HeaderMap) -> &str {
 
 pub(super) fn locked() -> Response {
     (StatusCode::UNAUTHORIZED, [(header::CONNECTION, "close")], "'potluck open' opens this page").into_response()
-}
-
-/// Other users can see the code among a browser's arguments, and might be quicker. Linux says whose a socket is.
-/// Root counts too, as some SSH servers make their tunnels as root.
-pub(super) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
-    let tables =
-        ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default()).concat();
-    let SocketAddr::V4(caller) = caller else { return false };
-    let end = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
-    let (from, to, user) = (
-        end(caller.ip().octets(), caller.port()),
-        end([127, 0, 0, 1], port),
-        rustix::process::getuid().as_raw().to_string(),
-    );
-    let is_it = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
-        [_, local, remote, "01", _, _, _, uid, ..] => {
-            local.ends_with(&from) && remote.ends_with(&to) && (uid == user || uid == "0")
-        }
-        _ => false,
-    };
-    tables.is_empty() || tables.lines().any(is_it)
 }

@@ -20,6 +20,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, screen, clock) = (context.folder()?, context.screen, &context.environment.clock);
     if Hosted::current().is_none() {
         os::end_with_parent();
+        os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
     }
     let turn = AgentFolder::beside(&vault).open(&format!("work-{}", vault.name()))?;
     turn.try_lock().context("another run has not ended")?;

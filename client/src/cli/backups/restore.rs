@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use bytes::Bytes;
 use clap::Args;
 use potluck_proto::human::Span;
 
@@ -17,6 +18,7 @@ use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::cli::terminal::screen::Screen;
 use crate::human::{self, short};
+use crate::os::names;
 use crate::session::home::expanded;
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, pick};
@@ -90,6 +92,12 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     for path in paths {
         found.push(find_of_machine(&reader, path).await?);
     }
+    let (mut above, mut target) = (Bytes::new(), expanded(args.target));
+    if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
+        let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
+        target = only_drive(if args.paths.is_empty() { &kept.snapshot.paths } else { &named })?;
+        above = crate::vault::path::dir(names::stored(&target))?;
+    }
     let includes = !args.include.is_empty();
     // The root has no entry that a pattern could match.
     let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
@@ -106,13 +114,10 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         dry_run: args.dry_run,
         wait: args.wait.0,
     };
-    let target = expanded(args.target);
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    let above = if args.flat {
-        selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?
-    } else {
-        Default::default()
-    };
+    if args.flat {
+        above = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
+    }
     let stats = restore.below(above, &selection, &target).await.map_err(explain)?;
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
@@ -193,4 +198,13 @@ pub(crate) fn explain(error: RestoreError) -> anyhow::Error {
     } else {
         error.into()
     }
+}
+
+/// The drive or share on which all these keys belong, since Windows has no folder above them.
+fn only_drive(keys: &[Bytes]) -> Result<PathBuf, Usage> {
+    let mut drives = keys.iter().map(|key| names::local(key)?.ancestors().last().map(PathBuf::from));
+    let only = drives.next().filter(|first| drives.all(|other| other == *first)).flatten();
+    only.ok_or(Usage(
+        "'--target /' needs files from one drive of Windows: name a path on one, or another target".into(),
+    ))
 }

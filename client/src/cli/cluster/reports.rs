@@ -1,6 +1,6 @@
 //! Who asks the members for the status commands: a vault's device, or the node on this machine.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use potluck_proto::text::bare;
@@ -11,7 +11,7 @@ use super::verdict;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
-use crate::machine::SERVICE_DATA;
+use crate::machine::os::service_data;
 use crate::session::home::expanded;
 use crate::session::{HomeError, SessionError};
 
@@ -44,7 +44,7 @@ impl StatusOptions {
         }
         match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
             Some(data) => Ok(Some(expanded(data.into()))),
-            None if Path::new(SERVICE_DATA).is_dir() => Ok(Some(SERVICE_DATA.into())),
+            None if service_data().is_dir() => Ok(Some(service_data())),
             None => Err(Missing(format!("{none}. If a node runs here, name its folder with --data DIR")).into()),
         }
     }

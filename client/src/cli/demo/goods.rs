@@ -17,7 +17,7 @@ use potluck_proto::sync::Mutex;
 use crate::archive::walk::Walk;
 use crate::cli::terminal::meter::Meter;
 use crate::human;
-use crate::os::OwnedNameBytes;
+use crate::os::names;
 use crate::session::{Meta, Progress, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -88,7 +88,7 @@ impl Goods {
             }
             let key = path::file([b"files/", &found.key[..]].concat())?;
             if kind.is_symlink() {
-                let target = Bytes::from(std::fs::read_link(&found.path)?.into_os_string().into_vec());
+                let target = Bytes::from(names::slashed(&found.path.read_link()?).into_owned());
                 stored.files.insert(key.clone(), (target.len() as u64, blake3::hash(&target)));
                 writer.put_entry(key, Entry::symlink(target)).await?;
                 continue;

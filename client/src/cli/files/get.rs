@@ -14,7 +14,7 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::{Options, Which};
 use crate::cli::terminal::console::{Console, Job};
-use crate::os::{NameBytes, OwnedNameBytes};
+use crate::os::{NameBytes, names};
 use crate::session::{Reader, SessionError};
 use crate::tasks::lookup::find;
 use crate::vault::entry::Kind;
@@ -89,10 +89,18 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
         let path = human::name(get.source.as_bytes());
         return Err(Usage(format!("{path} is a folder: add -r to get it with its contents")).into());
     }
-    let name = path::name(&key);
+    let name = names::holdable(path::name(&key));
+    let name = name.as_bytes();
     let what = if is_dir { Source::Folder(name) } else { Source::File(name) };
-    let place = target::of(what, get.target.as_os_str().as_bytes(), false, get.target.is_dir());
-    let place = PathBuf::from(OsString::from_vec(place.map_err(|why| Usage(why.into()))?));
+    let place = target::of(what, &names::slashed(&get.target), false, get.target.is_dir());
+    let place = PathBuf::from(&OsStr::from_bytes(&place.map_err(|why| Usage(why.into()))?));
+    if name != path::name(&key) && place != get.target {
+        context.screen.warn(format!(
+            "{} is saved as {}: the target cannot hold its name",
+            human::key(&key),
+            human::path(&place)
+        ));
+    }
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
     let begun = Instant::now();

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use clap::Args;
 
@@ -21,8 +21,8 @@ pub(crate) struct Piped {
 impl Piped {
     /// Starts the command, if there is one.
     pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
-        let start = |command| Command::new("sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn();
-        let mut writer = self.stdin_command.as_ref().map(start).transpose()?;
+        let start = |command| os::shell(command).stdout(Stdio::piped()).spawn();
+        let mut writer = self.stdin_command.as_deref().map(start).transpose()?;
         let end = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
             Some(output) => os::unbuffered(output)?,
             None => os::unbuffered(io::stdin())?,

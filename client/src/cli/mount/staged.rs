@@ -10,7 +10,7 @@ use super::teller::Teller;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::terminal::screen::Screen;
-use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, amount};
+use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, Staging, amount};
 use crate::session::home::STAGING;
 use crate::session::{Session, SessionError, VaultFolder};
 use crate::{ExitCode, human};
@@ -218,5 +218,29 @@ pub(crate) async fn warn_of_stranded(context: &Context<'_>, session: &Session) {
                 place.folder()
             ));
         }
+    }
+}
+
+/// The locked stagings of a vault that is about to be deleted.
+pub(crate) struct Doomed(Vec<(Place, Staging)>);
+
+impl Doomed {
+    /// Warns of the changes in them.
+    pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
+        let staged = Place::take_all(session).await?;
+        for (place, staging) in &staged {
+            let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
+            if waiting.changes > 0 {
+                screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
+            }
+        }
+        Ok(Self(staged))
+    }
+
+    pub(crate) async fn discard(self) -> anyhow::Result<()> {
+        for (place, staging) in self.0 {
+            place.discard(staging).await?;
+        }
+        Ok(())
     }
 }

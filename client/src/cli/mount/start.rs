@@ -71,10 +71,10 @@ pub(super) async fn state(
 
 async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, which: &Which) -> anyhow::Result<State> {
     if settings.shows != Shows::Files {
-        return context.view(session, which).await;
+        return context.view_of(session, which, &[]).await;
     }
     let last = tokio::time::timeout(LOOKING_BACK, session.last_state()).await;
-    let state = context.view(session, which).await?;
+    let state = context.view_of(session, which, &[]).await?;
     if let Ok(Some(last)) = last {
         let (before, after) = (session.reader(&last), session.reader(&state));
         let mut new = tokio::time::timeout(LOOKING_BACK, new_conflicts(&before, &after)).await.unwrap_or_default();

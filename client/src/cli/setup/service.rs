@@ -1,10 +1,11 @@
-//! `potluck service`: the hidden command that `join` and `leave` run through sudo.
+//! `potluck service`: the hidden command that `join` and `leave` run for the node's service.
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use crate::machine::service::{self, PROGRAM, ServiceNotice, VERSION};
+use crate::machine::os::service;
+use crate::machine::service::{ServiceNotice, VERSION};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
@@ -29,6 +30,8 @@ pub(crate) enum Service {
         #[arg(long)]
         erase: bool,
     },
+    /// What Windows itself starts: the service, or a step as an administrator
+    System { words: Vec<String> },
 }
 
 impl Service {
@@ -37,17 +40,19 @@ impl Service {
             Self::Prepare { disk } => service::prepare(&disk, tell)?,
             Self::Start { user, anew } => service::start(user, anew, tell)?,
             Self::Remove { erase } => service::remove(erase)?,
+            Self::System { words } => service::for_system(&words)?,
         }
         Ok(())
     }
 }
 
 fn tell(notice: ServiceNotice) {
+    let program = crate::human::path(&service::program());
     match notice {
         ServiceNotice::KeepsNewer => {
-            eprintln!("note: the service keeps {PROGRAM}, which is newer than this program, version {VERSION}");
+            eprintln!("note: the service keeps {program}, which is newer than this program, version {VERSION}");
         }
-        ServiceNotice::Replaces => eprintln!("note: this program, version {VERSION}, replaces the one in {PROGRAM}"),
+        ServiceNotice::Replaces => eprintln!("note: this program, version {VERSION}, replaces the one in {program}"),
         ServiceNotice::NoLinger(why) => eprintln!("warning: backups will run only while you are logged in: {why}"),
     }
 }

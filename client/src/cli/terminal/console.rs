@@ -97,7 +97,10 @@ impl Reporter for Console<'_> {
             Event::Replaced { .. } => {}
             Event::Renamed { key, path, nth } => {
                 let (key, path) = (human::key(key), human::path(path));
-                self.warn(nth, format!("{key} is restored as {path}: the target cannot tell its name from another"));
+                self.warn(
+                    nth,
+                    format!("{key} is restored as {path}: the target cannot tell its name from another, or hold it"),
+                );
             }
             Event::XattrsMissing { key, nth } => {
                 self.warn(nth, format!("{} had extended attributes that the snapshot lacks", human::key(key)))
@@ -169,6 +172,15 @@ impl Reporter for Screen {
                 human::count(files, "file")
             )),
             Event::ChangedWhileRead(path) => self.warn(format!("{}: changed while it was read", human::path(path))),
+            Event::StillInUse { files, list } => self.warn(format!(
+                "still in use and not read: {}, named in {}",
+                human::count(files, "file"),
+                human::path(list)
+            )),
+            Event::Placeholders(files) => self.warn(format!(
+                "only in a cloud and not read: {}. 'Always keep on this device' brings them into the backup",
+                human::count(files, "file")
+            )),
             Event::NodeStore(path) => self.note(format!(
                 "{} is a node's store and is left out: the cluster repairs what it holds",
                 human::path(path)

@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, bail};
 use potluck_proto::text::{Text, TextError, excerpt};
@@ -132,7 +132,7 @@ fn long_enough(text: &str) -> Result<(), NoPassphrase> {
 
 /// Prompts for a passphrase. Without a terminal, the error advises `other_ways`.
 fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<String>> {
-    if !std::io::stdin().is_terminal() && !Path::new("/dev/tty").exists() {
+    if !std::io::stdin().is_terminal() && !crate::os::has_terminal() {
         return Err(missing(other_ways));
     }
     // This reads from the terminal itself, because standard input may be a file to store.
@@ -150,7 +150,7 @@ fn missing(other_ways: &str) -> anyhow::Error {
 
 fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
     let failed = || format!("the passphrase command \"{}\" failed", excerpt(command));
-    let mut child = Command::new("sh").arg("-c").arg(command).stdout(Stdio::piped()).spawn().with_context(failed)?;
+    let mut child = crate::os::shell(command).stdout(Stdio::piped()).spawn().with_context(failed)?;
     let output = child.stdout.take().context("the passphrase command has no output")?;
     let line = first_line(output);
     let status = child.wait().with_context(failed)?;

@@ -45,8 +45,8 @@ impl Screen {
             json: options.json,
             quiet: options.quiet,
             columns: os::columns(io::stdout()),
-            out_colour: out && !plain,
-            err_colour: err && !plain,
+            out_colour: out && !plain && os::shows_colour(io::stdout()),
+            err_colour: err && !plain && os::shows_colour(io::stderr()),
             err_terminal: err,
             absentees: Arc::default(),
         }

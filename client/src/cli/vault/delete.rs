@@ -4,10 +4,10 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::context::Context;
+use crate::cli::mount::staged::Doomed;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt::agree;
 use crate::cli::upkeep::prune;
-use crate::mount::{Place, amount};
 use crate::session::Session;
 use crate::tasks::delete::Deletion;
 use crate::{ExitCode, human};
@@ -35,13 +35,7 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
     let screen = context.screen;
     Deletion::check_right(&session)?;
     // This comes before the count, as a mount that has ended may still be uploading.
-    let staged = Place::take_all(&session).await?;
-    for (place, staging) in &staged {
-        let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
-        if waiting.changes > 0 {
-            screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
-        }
-    }
+    let staged = Doomed::take(screen, &session).await?;
     let deletion = Deletion::plan(&session, &context.state(&session, false).await?).await?;
     let Deletion { name, devices, .. } = &deletion;
     let what = format!(
@@ -61,9 +55,7 @@ pub(crate) async fn delete_all(context: &Context<'_>, session: Session, agreed: 
         ))?;
     }
     let pruning = deletion.run(&session, screen).await?;
-    for (place, staging) in staged {
-        place.discard(staging).await?;
-    }
+    staged.discard().await?;
     if screen.json {
         screen.object(&json!(deletion))?;
     } else {

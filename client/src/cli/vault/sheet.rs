@@ -131,7 +131,12 @@ impl NewSheet {
     pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
         let made = potluck_proto::os::private_file().write(true).create_new(true).open(path);
         match made {
-            Ok(file) => Ok(Self { path: path.into(), file, written: false }),
+            Ok(file) => {
+                let sheet = Self { path: path.into(), file, written: false };
+                potluck_proto::os::shut_out_others(path)
+                    .with_context(|| format!("other users could read {}: name another place", path.display()))?;
+                Ok(sheet)
+            }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
                 let why = format!("{} exists already: name a new file for the recovery sheet", path.display());
                 Err(Usage(why).into())
@@ -175,6 +180,7 @@ mod tests {
     use crate::ExitCode;
     use crate::cli::failure::Failure;
 
+    #[cfg(unix)]
     #[test]
     fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
         use std::os::unix::fs::PermissionsExt;

@@ -231,6 +231,7 @@ fn only_this_machine_needs_no_token() {
     }
 }
 
+#[cfg(unix)]
 #[test]
 fn a_node_that_listens_beyond_loopback_makes_one_token() {
     let folder = tempfile::tempdir().unwrap();

@@ -12,7 +12,6 @@ use potluck_proto::id::NodeId;
 use potluck_proto::member::Standing;
 use potluck_proto::vote::{Vote, witnesses};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::membership::View;
@@ -106,14 +105,14 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let lost_after = core.config.lost_after;
     let mut absences = Absences::after(core.scores.absences(), lost_after);
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
-    let mut last = Instant::now();
+    let mut last = core.uptime();
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(interval) => {}
         }
-        let (view, passed) = (core.membership.view(), last.elapsed());
+        let (view, passed) = (core.membership.view(), core.uptime().saturating_sub(last));
         last += passed;
         for node in absences.follow(&Seen::of(&view), passed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };

@@ -147,6 +147,8 @@ impl SegmentStore {
         if live > 0 && !lock(&self.table).names_in(segment).is_empty() {
             return Err(CompactError::Unreadable(segment, "it still has live records".into()));
         }
+        // On some file systems of Windows, a name stays until its last handle is closed.
+        self.files.forget(segment);
         match self.disk.unlink(&segment_name(segment)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}

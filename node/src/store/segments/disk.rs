@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::buffers::Pool;
 use potluck_proto::durable;
+use potluck_proto::os::when_free;
 
 use crate::os::unbuffered;
 
@@ -216,15 +217,15 @@ impl Disk for FolderDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, _) = self.find(from)?;
-        fs::rename(&from, from.with_file_name(to))
+        when_free(|| fs::rename(&from, from.with_file_name(to)))
     }
 
     fn cut(&self, name: &str, len: u64) -> io::Result<()> {
-        OpenOptions::new().write(true).open(self.find(name)?.0)?.set_len(len)
+        when_free(|| OpenOptions::new().write(true).open(self.find(name)?.0))?.set_len(len)
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.find(name)?.0)
+        when_free(|| fs::remove_file(self.find(name)?.0))
     }
 
     fn sync_folder(&self) -> io::Result<()> {

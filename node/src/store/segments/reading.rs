@@ -271,8 +271,9 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
     }
 }
 
-/// Whether the error is a temporary lack of resources, which says nothing about the shard.
+/// Whether the error is a temporary lack of resources or a virus scanner, which says nothing about the shard.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
         || crate::os::is_out_of_files(error)
+        || potluck_proto::os::is_in_use(error)
 }

@@ -2,13 +2,25 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
+use quinn::{AsyncUdpSocket, Runtime};
+
+use super::plain::Plain;
 use crate::human::ByteSize;
-use crate::os::BUFFER_FACTOR;
+use crate::os::{self, BUFFER_FACTOR};
 
 /// Kernel buffer requested in each direction, in bytes. It absorbs a window's burst while the process is descheduled.
 const BUFFER: usize = 4 << 20;
+
+/// Binds the kind of socket that this system uses.
+pub(in crate::transport) fn open(address: SocketAddr, runtime: &dyn Runtime) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+    let socket = bind(address)?;
+    match os::prepare_plain_socket(&socket) {
+        Some(stays_whole) => Ok(Arc::new(Plain::new(socket, stays_whole.is_err())?)),
+        None => runtime.wrap_udp_socket(socket),
+    }
+}
 
 /// Binds a UDP socket, with large buffers if the system allows them. An IPv6 socket is dual-stack.
 pub(in crate::transport) fn bind(address: SocketAddr) -> io::Result<std::net::UdpSocket> {

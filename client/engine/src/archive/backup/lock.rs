@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::archive::error::StoreError;
 use crate::archive::report::{Event, Reporter};
-use crate::os::FileMetadata;
-use crate::os::metadata::permissions;
+use crate::os::FileIdentity;
+use crate::os::metadata::{fstat, share};
 use crate::session::{HomeError, VaultFolder};
 
 /// How long a backup waits for the lock.
@@ -57,8 +57,8 @@ impl Drop for Lock {
 
 /// Locks the file. Returns `None` if another process holds it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
-    // Read access is enough to lock, so a file of root's shuts no user out. Some file systems have no modes.
-    let made = File::create_new(path).inspect(|file| _ = file.set_permissions(permissions(0o644)));
+    // Read access is enough to lock, so a file of root's shuts no user out.
+    let made = File::create_new(path).inspect(share);
     let file = match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             match File::options().write(true).open(path).or_else(|_| File::open(path)) {
@@ -70,7 +70,7 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
     };
     match file.try_lock() {
         // The last holder may have removed it since it was opened.
-        Ok(()) => Ok((file.metadata()?.nlink() > 0).then_some(file)),
+        Ok(()) => Ok((fstat(&file)?.nlink() > 0).then_some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
     }

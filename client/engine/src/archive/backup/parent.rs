@@ -1,7 +1,6 @@
 //! The parent snapshot, and which of its files are kept because they cannot be read now.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -10,7 +9,7 @@ use bytes::Bytes;
 use super::Source;
 use crate::archive::local::is_mount_point;
 use crate::archive::walk::Found;
-use crate::os::NameBytes;
+use crate::os::names;
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -29,7 +28,7 @@ pub(super) struct Unread(BTreeSet<Bytes>);
 
 impl Unread {
     pub(super) fn add(&mut self, path: &Path) {
-        let key = path.as_os_str().as_bytes();
+        let key = &*names::stored(path);
         self.0.insert(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
     }
 
@@ -52,7 +51,7 @@ fn was_mounted(entry: &Entry) -> bool {
 
 /// The local path of a folder's key.
 fn place_of(key: &[u8]) -> PathBuf {
-    Path::new("/").join(OsStr::from_bytes(key.strip_suffix(b"/").unwrap_or(key)))
+    names::local(key).unwrap_or_else(|| Path::new("/").join(names::holdable(key.strip_suffix(b"/").unwrap_or(key))))
 }
 
 /// Scans the parent's entries in step with the walk.
@@ -118,7 +117,7 @@ impl<'r> ParentScan<'r> {
     }
 
     fn await_disk(&mut self, place: PathBuf) {
-        if self.source.awaits_disk(&place) && !self.missing.has(&place.as_os_str().as_bytes()[1..]) {
+        if self.source.awaits_disk(&place) && !self.missing.has(&names::stored(&place)[1..]) {
             self.missing.add(&place);
             self.absent.push(place);
         }

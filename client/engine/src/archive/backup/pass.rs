@@ -3,7 +3,6 @@
 mod room;
 
 use std::collections::{HashSet, VecDeque};
-use std::fs::Metadata;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use tokio::time::Instant;
 use self::room::Room;
 use super::parent::{ParentScan, Unread};
 use super::related::Related;
+use super::skipped::Skipped;
 use super::stat::{if_unchanged, is_unmodified, stamp};
 use super::{Backup, BackupStats};
 use crate::archive::error::{FileError, StoreError};
@@ -24,10 +24,10 @@ use crate::archive::secrets::{SEARCHED, Secret, Secrets};
 use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk};
-use crate::os::metadata::kind;
+use crate::os::metadata::{Stat, kind};
 use crate::os::simulated;
-use crate::os::xattrs::{Xattrs, xattrs};
-use crate::os::{FileMetadata, NameBytes, OwnedNameBytes};
+use crate::os::xattrs::xattrs;
+use crate::os::{FileIdentity, FileMetadata, Xattrs, names};
 use crate::session::{
     CHECKPOINT_INTERVAL, Draft, Holes, ListedSnapshot, Preparing, Progress, Reader, SessionError, Writer,
 };
@@ -69,7 +69,7 @@ struct Reading {
     /// Complete except for the content.
     entry: Entry,
     old: Option<Entry>,
-    metadata: Metadata,
+    metadata: Stat,
     source: Preparing<Stoppable<Bounded>>,
 }
 
@@ -80,6 +80,7 @@ pub(super) struct Pass<'a> {
     /// The parent's files are known to hold no secret.
     pub(super) is_parent_screened: bool,
     vanished: Vanished,
+    pub(super) skipped: Skipped,
     missing: Unread,
     /// Device numbers in order of first appearance.
     file_systems: Vec<u64>,
@@ -112,6 +113,7 @@ impl<'a> Pass<'a> {
             related: Related::default(),
             is_parent_screened: false,
             vanished: Vanished::default(),
+            skipped: Skipped::of(backup.session.folder().path(), &backup.source.paths),
             missing: Unread::default(),
             file_systems: Vec::new(),
             steps: VecDeque::new(),
@@ -167,7 +169,7 @@ impl<'a> Pass<'a> {
     /// A named folder that has become empty is probably an unmounted disk. Keeps the parent's files in it.
     async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
-            let Ok(mut listing) = reader.list(root.as_os_str().as_bytes()) else { continue };
+            let Ok(mut listing) = reader.list(names::stored(root)) else { continue };
             if is_empty_folder(root) && self.backup.source.awaits_disk(root) && listing.next().await?.is_some() {
                 self.missing.add(root);
                 self.lacks_disk(root);
@@ -211,7 +213,7 @@ impl<'a> Pass<'a> {
                     let bytes = found.size();
                     let (old, gone) = parent.until(Some(&found.key.clone().into())).await?;
                     self.stats.gone += gone.len() as u64;
-                    if parent.lacks_disk(&found, old.as_ref()).await? {
+                    if parent.lacks_disk(&found, old.as_ref()).await? || found.metadata.is_placeholder() {
                         continue;
                     }
                     let is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
@@ -299,6 +301,10 @@ impl<'a> Pass<'a> {
         if parent.lacks_disk(&found, old.as_ref()).await? {
             return Ok(());
         }
+        if found.metadata.is_placeholder() {
+            self.skipped.placeholders += 1;
+            return Ok(());
+        }
         let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
         if let Some(stored) = if is_same { &old } else { &known }
@@ -339,7 +345,7 @@ impl<'a> Pass<'a> {
                 self.gone(Vec::from_iter(old.map(|_| key)))
             }
             // An unreadable file keeps its entry from the parent.
-            Err(error) => self.leave_out(&found.path, FileError::Read(error)),
+            Err(error) => self.cannot_read(&found.path, error, old.as_ref()),
         }
         Ok(())
     }
@@ -349,7 +355,7 @@ impl<'a> Pass<'a> {
         let metadata = &found.metadata;
         let kind = kind(metadata);
         let mut entry = match kind {
-            Kind::Symlink => Entry::symlink(std::fs::read_link(&found.path)?.into_os_string().into_vec()),
+            Kind::Symlink => Entry::symlink(names::slashed(&found.path.read_link()?).into_owned()),
             kind => Entry::inline(kind, Bytes::new()),
         };
         if found.above && simulated::is_on() {
@@ -378,7 +384,7 @@ impl<'a> Pass<'a> {
         }
         let (ctime_ns, inode) = stamp(metadata);
         let attributes = Attributes {
-            owner: (!simulated::is_on()).then(|| (metadata.uid(), metadata.gid())),
+            owner: metadata.owner().filter(|_| !simulated::is_on()),
             ctime_ns,
             inode,
             linked,
@@ -392,6 +398,10 @@ impl<'a> Pass<'a> {
             above: found.above,
             atime_ns: None,
         };
+        // Every drive is a hidden system folder, which a restored one must not be.
+        if let Some(flags) = metadata.flags().filter(|_| found.path.parent().is_some()) {
+            Attributes::give_flags(&mut entry, flags);
+        }
         attributes.give(&mut entry);
         Ok(entry)
     }
@@ -430,7 +440,7 @@ impl<'a> Pass<'a> {
             Ok((content, _)) => content,
             Err(SessionError::Source(error)) => {
                 let Some(secret) = Secret::behind(&error) else {
-                    self.leave_out(&path, FileError::Read(error));
+                    self.cannot_read(&path, error, old.as_ref());
                     return Ok(());
                 };
                 self.reporter.report(Event::Secret { path: &path, secret, was_stored: old.is_some() });
@@ -502,5 +512,12 @@ impl<'a> Pass<'a> {
 
     fn leave_out(&mut self, path: &Path, reason: FileError) {
         leave_out(self.reporter, &mut self.stats.left_out, path, reason);
+    }
+
+    /// A locked file that has no earlier version is missing, and each backup says so.
+    fn cannot_read(&mut self, path: &Path, error: io::Error, old: Option<&Entry>) {
+        if !(old.is_some() && potluck_proto::os::is_in_use(&error) && self.skipped.is_locked_again(path)) {
+            self.leave_out(path, FileError::Read(error));
+        }
     }
 }

@@ -27,7 +27,7 @@ impl Related {
     /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
     pub(super) fn of(session: &Session, state: &State, kept: &[ListedSnapshot], header: &Snapshot) -> Self {
         let is_within =
-            |inner: &Bytes, outer: &Bytes| Path::new(OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
+            |inner: &Bytes, outer: &Bytes| Path::new(&OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
         let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
         let is_alike = |other: &Snapshot| {
             (&other.host, other.device, &other.paths) == (&header.host, header.device, &header.paths)

@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use potluck_proto::os::canonical;
 
 use crate::archive::error::StoreError;
 use crate::archive::filter::{Excludes, Filter};
@@ -13,7 +14,7 @@ use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
-use crate::os::NameBytes;
+use crate::os::names;
 use crate::session::SessionError;
 use crate::vault::path::{self, PATH_LIMIT};
 
@@ -139,19 +140,26 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
         Err(error) => Err(Unreadable { path, error }),
     };
     // Resolve `..`, which no key may contain.
-    let parent = |path: &Path| path.parent().map(Path::canonicalize).transpose();
+    let parent = |path: &Path| path.parent().map(canonical).transpose();
     let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
     let absolute = match (parent(&absolute), absolute.file_name()) {
         (Ok(Some(parent)), Some(name)) => parent.join(name),
-        _ => absolute.canonicalize().map_err(|error| Unreadable { path: absolute.clone(), error })?,
+        _ => canonical(&absolute).map_err(|error| Unreadable { path: absolute.clone(), error })?,
     };
+    // The disk's spelling counts, not the typed one.
+    let spelled = (names::IGNORES_CASE && !absolute.is_symlink()).then(|| canonical(&absolute).ok());
+    let absolute = spelled.flatten().unwrap_or(absolute);
     if add(absolute.clone())? {
-        let target = absolute.canonicalize().map_err(|error| {
+        let target = canonical(&absolute).map_err(|error| {
             // The target may be on an unmounted disk, so the parent's files there must stay.
             let above = absolute.parent().unwrap_or(Path::new("/"));
             let target = fs::read_link(&absolute).map_or_else(|_| absolute.clone(), |target| above.join(target));
             Unreadable { path: target, error }
         })?;
+        if target.is_symlink() {
+            keyed.pop();
+            return Err(Unreadable { path: target, error: std::io::Error::other("its disk needs a drive letter") });
+        }
         add(target)?;
     }
     Ok(())
@@ -159,7 +167,7 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
 
 /// The paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
 fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
-    let depth = |path: &Path| path.components().count();
+    let depth = |path: &Path| path.ancestors().count();
     for path in &mut paths {
         *path = path.ancestors().find(|path| path.as_os_str().len() <= PATH_LIMIT).unwrap_or(path);
     }
@@ -168,7 +176,7 @@ fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
         let deepest = paths.iter().map(|path| depth(path)).max().unwrap_or(0);
         if deepest <= 1 || paths.iter().map(|path| path.as_os_str().len()).sum::<usize>() <= PATHS {
             let mut told: Vec<Bytes> =
-                paths.into_iter().map(|path| Bytes::copy_from_slice(path.as_os_str().as_bytes())).collect();
+                paths.into_iter().map(|path| Bytes::copy_from_slice(&names::stored(path))).collect();
             told.sort();
             told.dedup();
             return told;
@@ -201,6 +209,7 @@ mod tests {
         assert_eq!(summary(vec![Path::new(&long[0])]), ["/a"]);
     }
 
+    #[cfg(unix)]
     #[test]
     fn where_a_link_leads_nowhere_now_its_target_is_missing() {
         let folder = tempfile::tempdir().unwrap();
@@ -213,6 +222,7 @@ mod tests {
         assert_eq!(roots(&[root.join("photos")]).unwrap().roots, [root.join("disk/photos"), root.join("photos")]);
     }
 
+    #[cfg(unix)]
     #[test]
     fn what_is_named_twice_comes_once_with_the_folders_above() {
         let folder = tempfile::tempdir().unwrap();

@@ -1,23 +1,22 @@
 //! Tells from a file's metadata whether it has changed.
 
-use std::fs::Metadata;
 use std::path::Path;
 
 use crate::archive::walk::Found;
-use crate::os::FileMetadata;
-use crate::os::metadata::{kind, renumbers};
+use crate::os::metadata::{Stat, kind, lstat, renumbers};
 use crate::os::simulated;
+use crate::os::{FileIdentity, FileMetadata};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
 /// Whether the file was not written to since `before`. A file deleted or replaced meanwhile was still read whole.
-pub(super) fn is_unmodified(path: &Path, before: &Metadata) -> bool {
-    let what = |metadata: &Metadata| (metadata.len(), metadata.mtime_ns());
-    !std::fs::symlink_metadata(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
+pub(super) fn is_unmodified(path: &Path, before: &Stat) -> bool {
+    let what = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
+    !lstat(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
 }
 
 /// A file's change time and inode, which no program can set.
-pub(super) fn stamp(metadata: &Metadata) -> (i64, u64) {
+pub(super) fn stamp(metadata: &Stat) -> (i64, u64) {
     match simulated::is_on() {
         true => (0, 0),
         false => (metadata.ctime_ns(), metadata.ino()),

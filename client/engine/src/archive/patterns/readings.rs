@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use globset::{Error, Glob, GlobBuilder};
+use potluck_proto::os::canonical;
 use potluck_proto::text;
 
 use super::Pattern;
 use crate::archive::paths;
-use crate::os::NameBytes;
+use crate::os::{NameBytes, names};
 
 /// This many letters in brackets look more like a word than a character class.
 const WORD: usize = 3;
@@ -36,7 +37,9 @@ pub(super) fn readings(
     texts.dedup();
     let (mut all, mut refusal) = (Vec::new(), None);
     // The text of a path is escaped already.
-    for text in texts.into_iter().flat_map(|text| if is_path { vec![text.into()] } else { backslashes(text) }) {
+    for text in
+        texts.into_iter().flat_map(|text| if is_path { vec![text.into()] } else { backslashes(&as_stored(text)) })
+    {
         let text = text.as_str();
         // As in a shell, braces without a comma are literal.
         let mut patterns = vec![escaped(text, "[]{}"), escaped(text, if text.contains(',') { "" } else { "{}" })];
@@ -49,7 +52,11 @@ pub(super) fn readings(
                 is_unlikely: number > 0 && has_word_in_brackets(text),
             };
             let glob = |glob: &String| {
-                GlobBuilder::new(glob).literal_separator(true).backslash_escape(true).case_insensitive(any_case).build()
+                GlobBuilder::new(glob)
+                    .literal_separator(true)
+                    .backslash_escape(true)
+                    .case_insensitive(any_case || names::IGNORES_CASE)
+                    .build()
             };
             match anchored(path.unwrap_or(pattern), folders).iter().map(glob).collect() {
                 Ok(globs) => all.push((reading, globs)),
@@ -58,6 +65,12 @@ pub(super) fn readings(
         }
     }
     refusal.filter(|_| all.is_empty()).map_or(Ok(all), Err)
+}
+
+/// On Windows a pattern may begin with a drive, and each backslash separates.
+fn as_stored(text: &str) -> String {
+    let (mark, path) = text.split_at(text.starts_with('!').into());
+    format!("{mark}{}", paths::as_stored(path.as_ref()).display())
 }
 
 /// What a text's backslashes may mean: themselves, as in `mnt-my\x2ddisk`; slashes, as in a list from Windows; or
@@ -135,11 +148,17 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let plain = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
     let (first, rest) = (if is_at_home { "~" } else { parts[0] }, below(&parts[plain..]));
     let start = PathBuf::from(format!("{first}/{}", parts[1..plain].join("/")));
-    let folders = folders.iter().map(|folder| Path::new(OsStr::from_bytes(folder)));
+    let folders = folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder)));
     let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
     // A backup follows no link inside its folders, so resolve only the links above them.
-    let real = |path: PathBuf| path.canonicalize().unwrap_or(path);
-    let ([written, _], [base, _]) = (paths::absolute(&start), paths::absolute(Path::new(&format!("{first}/"))));
+    let real = |path: PathBuf| {
+        let found = names::local(&names::stored(&path)).and_then(|local| canonical(&local).ok());
+        found.map_or(path, |found| paths::as_stored(&found))
+    };
+    let whole = |path: &Path| {
+        if path.has_root() { paths::without_dots(path) } else { paths::as_stored(&paths::absolute(path)[0]) }
+    };
+    let (written, base) = (whole(&start), whole(Path::new(&format!("{first}/"))));
     let followed = (1..plain).fold(real(base), |above, at| {
         let path = paths::without_dots(&above.join(parts[at]));
         if is_inside(&above) || below(&parts[at + 1..]).is_empty() { path } else { real(path) }
@@ -152,5 +171,5 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     starts.sort();
     starts.dedup();
     let glob = |start: &str| format!("{}/{rest}", literal(&text::composed(start))).trim_matches('/').to_string();
-    starts.iter().filter_map(|start| start.to_str()).map(glob).collect()
+    starts.iter().filter_map(|start| paths::as_stored(start).to_str().map(glob)).collect()
 }

@@ -1,7 +1,7 @@
 //! Creates one file, link or device in an existing folder. Content that is already in place is not fetched.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -13,9 +13,10 @@ use crate::archive::error::{FileError, at};
 use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
 use crate::archive::temporary;
-use crate::os::files::{MAKES_SPECIAL, make_link, make_special};
+use crate::os::files::{MAKES_SPECIAL, make_link, make_special, replace};
+use crate::os::metadata::lstat;
 use crate::os::simulated;
-use crate::os::{FileMetadata, NameBytes, OwnedNameBytes};
+use crate::os::{FileIdentity, FileMetadata, NameBytes, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
@@ -132,11 +133,11 @@ impl<'a> Files<'a> {
         if let Some((first, first_entry)) = group.and_then(|group| self.linked.get(&group))
             && first_entry.identity() == entry.identity()
         {
-            let inode = |path: &Path| fs::symlink_metadata(path).map(|there| (there.dev(), there.ino())).ok();
+            let inode = |path: &Path| lstat(path).map(|there| (there.dev(), there.ino())).ok();
             let is_linked = same && inode(first) == inode(place);
             // The existing file stays until the link replaces it.
             let temporary = place.with_file_name(format!(".potluck-link-{}", std::process::id()));
-            let made = || fs::hard_link(first, &temporary).and_then(|()| fs::rename(&temporary, place));
+            let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, place));
             if is_linked || made().is_ok() {
                 self.stats.same += u64::from(is_linked);
                 self.stats.files += u64::from(!is_linked);
@@ -188,9 +189,10 @@ impl<'a> Files<'a> {
 
     /// Whether the file at `place` has the entry's content.
     async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
-        let same_size = |there: fs::Metadata| there.is_file() && there.len() == entry.size;
-        if !fs::symlink_metadata(place).is_ok_and(same_size) {
-            return Ok(false);
+        let there = fs::symlink_metadata(place).ok().filter(|there| there.is_file() && there.len() == entry.size);
+        let Some(there) = there else { return Ok(false) };
+        if there.is_placeholder() {
+            return Ok(there.mtime_ns() == entry.mtime_ns);
         }
         let file = fs::File::open(place).map_err(at(place))?;
         let metadata = file.metadata().map_err(at(place))?;
@@ -207,7 +209,7 @@ impl<'a> Files<'a> {
             Kind::File => self.is_there(entry, place).await,
             Kind::Symlink => {
                 let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-                Ok(fs::read_link(place).is_ok_and(|there| there.as_os_str().as_bytes() == target))
+                Ok(fs::read_link(place).is_ok_and(|there| *names::slashed(&there) == target))
             }
             // A pipe or a device has no content to lose.
             _ => Ok(fs::symlink_metadata(place).is_ok_and(|there| !there.is_file() && !there.is_symlink())),
@@ -250,11 +252,7 @@ impl<'a> Files<'a> {
 
     async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
         let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-        let target = OsString::from_vec(target.to_vec());
-        if fs::symlink_metadata(place).is_ok() {
-            fs::remove_file(place).map_err(at(place))?;
-        }
-        make_link(&target, place).map_err(at(place))?;
+        make_link(&OsStr::from_bytes(&target), place).map_err(at(place))?;
         if self.options.preserve_all {
             self.set_metadata(place, entry);
         }

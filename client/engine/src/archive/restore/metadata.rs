@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::os::metadata::{set_mode, set_mtime, set_owner};
+use crate::os::metadata::{set_flags, set_mode, set_mtime, set_owner};
 use crate::os::xattrs::set_xattrs;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -31,12 +31,15 @@ impl MetadataErrors {
             }
             self.note("extended attributes", place, set_xattrs(path, &attributes));
         }
+        if let Some(ns) = entry.modified_ns() {
+            self.note("times", place, set_mtime(path, ns));
+        }
         // Without an owner, mode 0 means that none was recorded.
         if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != Kind::Symlink {
             self.note("permissions", place, set_mode(path, entry.mode & mask));
         }
-        if let Some(ns) = entry.modified_ns() {
-            self.note("times", place, set_mtime(path, ns));
+        if let Some(flags) = Attributes::flags(entry) {
+            self.note("attributes", place, set_flags(path, flags));
         }
     }
 

@@ -19,12 +19,15 @@ use crate::archive::temporary;
 use crate::human;
 use crate::os::metadata::set_mode;
 use crate::os::{FileMetadata, NameBytes};
-use crate::os::{files, process};
+use crate::os::{files, names, process};
 use crate::vault::entry::Entry;
 use crate::vault::path;
 
 /// The permissions that an owner needs to create files in a folder.
 const OPEN: u32 = 0o700;
+
+/// Most bytes of a name on most disks of Linux. Windows counts letters.
+const NAME_LIMIT: usize = 255;
 
 /// The files that identify the folder of a vault's device. A restore creates the second one last.
 const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
@@ -150,11 +153,16 @@ impl Places {
         if let Some((_, place)) = level.last.as_ref().filter(|(last, _)| last == key) {
             return Ok(place.clone());
         }
-        let own = OsStr::from_bytes(path::name(key));
-        if level.has_node && NODE_NAMES.split(' ').any(|name| name == own) {
+        let mut name = names::holdable(path::name(key)).into_owned();
+        if level.has_node
+            && NODE_NAMES.split(' ').any(|own| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own)))
+        {
             return Err(FileError::InUse(level.place.clone()));
         }
-        let mut name = own.to_os_string();
+        let is_too_long = |error: io::Error| error.kind() == io::ErrorKind::InvalidFilename;
+        if name.len() > NAME_LIMIT && level.place.join(&name).symlink_metadata().is_err_and(is_too_long) {
+            name = shortened(&name);
+        }
         loop {
             let twins = level.names.entry(folded(&name)).or_default();
             let is_taken = !twins.is_empty()
@@ -167,7 +175,7 @@ impl Places {
             name = numbered(&name, twins.len());
         }
         let place = level.place.join(&name);
-        self.changes.extend((name != own).then(|| Change::Renamed(key.clone(), place.clone())));
+        self.changes.extend((name.as_bytes() != path::name(key)).then(|| Change::Renamed(key.clone(), place.clone())));
         level.last = Some((key.clone(), place.clone()));
         Ok(place)
     }
@@ -288,7 +296,10 @@ impl Folder {
     /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
     fn enter(&mut self, place: &Path, there: &Metadata) {
         let (mode, user) = (there.mode() & 0o7777, process::user());
-        let is_read_only = self.entry.is_some() && mode & OPEN != OPEN && user != process::ROOT && there.uid() == user;
+        let is_read_only = self.entry.is_some()
+            && mode & OPEN != OPEN
+            && user != process::ROOT
+            && there.owner().is_some_and(|(owner, _)| owner == user);
         if is_read_only && set_mode(place, mode | OPEN).is_ok() {
             self.original_mode = Some(mode);
         }
@@ -315,10 +326,17 @@ fn folded(name: &OsStr) -> String {
     if name.is_ascii() { name.to_ascii_lowercase() } else { text::folded(name) }
 }
 
+/// The beginning and the end of a long name, around its hash.
+fn shortened(name: &OsStr) -> OsString {
+    let (text, hash) = (name.to_string_lossy(), blake3::hash(name.as_bytes()).to_hex());
+    let (head, tail) = (text.floor_char_boundary(200), text.ceil_char_boundary(text.len().saturating_sub(20)));
+    format!("{}%{}%{}", &text[..head], &hash[..16], &text[tail..]).into()
+}
+
 /// `cat (name 2).jpg`.
 fn numbered(name: &OsStr, number: usize) -> OsString {
     let (stem, ending) = name.as_bytes().split_at(Path::new(name).file_stem().unwrap_or(name).len());
-    OsStr::from_bytes(&[stem, format!(" (name {number})").as_bytes(), ending].concat()).into()
+    OsStr::from_bytes(&[stem, format!(" (name {number})").as_bytes(), ending].concat()).into_owned()
 }
 
 #[cfg(test)]
@@ -341,6 +359,16 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
+    #[test]
+    fn the_longest_name_of_windows_gets_a_place() {
+        let target = tempfile::tempdir().unwrap();
+        let place = places(target.path()).of(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
+        fs::write(&place, "").unwrap();
+        assert_eq!(place.extension().unwrap(), "jpg");
+    }
+
+    #[cfg(unix)]
     #[test]
     fn no_way_leads_through_a_link_however_late_it_came() {
         let (target, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -334,7 +334,7 @@ impl<'a> Rounds<'a> {
             _ if error.is_fatal() => return Err(error),
             _ if self.named.contains(key) && self.failure.is_none() => self.failure = Some((key.clone(), error)),
             FileError::InUse(_) => self.reporter.report(Event::Protected(error)),
-            _ => leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(OsStr::from_bytes(key)), error),
+            _ => leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(&OsStr::from_bytes(key)), error),
         }
         Ok(())
     }

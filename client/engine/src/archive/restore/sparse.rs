@@ -46,6 +46,7 @@ impl SparseWriter {
         if self.written < self.position {
             self.temporary.file.set_len(self.position)?;
         }
+        crate::os::files::end_writing(&self.temporary.file);
         Ok(self.temporary)
     }
 

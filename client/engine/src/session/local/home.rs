@@ -131,7 +131,7 @@ pub fn is_full(error: &io::Error) -> bool {
 /// Advice for when an earlier version, run as root, left a file in the user's folder.
 fn left_by_root(path: &Path, error: &io::Error) -> String {
     let (folder, user) = (path.parent().unwrap_or(path), crate::os::process::user());
-    let owners = [path, folder].map(|path| fs::metadata(path).ok().map(|found| found.uid()));
+    let owners = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
     if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
         return String::new();
     }
@@ -166,9 +166,8 @@ impl Home {
         if let Some(path) = named {
             return Ok(Self(expanded(path)));
         }
-        use etcetera::BaseStrategy;
         let base = etcetera::choose_base_strategy().map_err(|_| HomeError::NoFolder)?;
-        Ok(Self(base.data_dir().join("potluck")))
+        Ok(Self(crate::os::process::data_folder(&base).join("potluck")))
     }
 
     /// The folder's path.

@@ -170,7 +170,8 @@ impl Index {
                 }
             }
             new.flush()?;
-            std::fs::rename(&new_path, path)?;
+            drop((old, new));
+            potluck_proto::os::when_free(|| std::fs::rename(&new_path, path))?;
         }
         let file = File::options().read(true).write(true).open(path)?;
         let (mut reader, mut places, mut record) =

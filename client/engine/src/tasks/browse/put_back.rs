@@ -10,7 +10,7 @@ use super::Source;
 use crate::archive::local::Bounded;
 use crate::archive::{Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
 use crate::dates;
-use crate::os::NameBytes;
+use crate::os::{FileMetadata, names};
 use crate::session::{Home, Session};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -41,7 +41,9 @@ impl Source {
     #[must_use]
     pub fn has_places(&self, session: &Session) -> bool {
         let kept = self.snapshot.as_ref().filter(|kept| session.owns(kept));
-        kept.is_some_and(|kept| kept.snapshot.paths.iter().all(|path| path.starts_with(b"/")))
+        kept.is_some_and(|kept| {
+            kept.snapshot.paths.iter().all(|path| path.starts_with(b"/") && names::local(path).is_some())
+        })
     }
 }
 
@@ -50,9 +52,10 @@ impl PutBack<'_> {
     pub async fn target(&self, key: &[u8], entry: &Entry) -> Result<PathBuf, &'static str> {
         let place = match self.placing {
             _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
-            Placing::Into(folder) => folder.join(OsStr::from_bytes(path::name(key))),
-            _ if !self.source.has_places(self.session) => return Err("this has no place here: choose a folder"),
-            _ => Path::new("/").join(OsStr::from_bytes(key.strip_suffix(b"/").unwrap_or(key))),
+            Placing::Into(folder) => folder.join(names::holdable(path::name(key))),
+            _ => names::local(key)
+                .filter(|_| self.source.has_places(self.session))
+                .ok_or("this has no place here: choose a folder")?,
         };
         let real = place.ancestors().find_map(|above| above.canonicalize().ok());
         if real.zip(self.home.path().canonicalize().ok()).is_some_and(|(real, home)| real.starts_with(home)) {
@@ -63,6 +66,7 @@ impl PutBack<'_> {
             return Ok(place);
         }
         if there.is_file()
+            && !there.is_placeholder()
             && there.len() == entry.size
             && entry.kind == Kind::File
             && let Ok(file) = File::open(&place)

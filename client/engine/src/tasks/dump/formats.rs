@@ -8,8 +8,8 @@ use bytes::Bytes;
 use jiff::tz::TimeZone;
 use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
 
-use crate::os::NameBytes;
 use crate::os::metadata::device_numbers;
+use crate::os::{NameBytes, names};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
@@ -104,7 +104,7 @@ impl Archive for Tar {
         let named = |(name, value)| Some((format!("SCHILY.xattr.{}", std::str::from_utf8(name).ok()?), value));
         more.extend(attributes.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).filter_map(named));
         self.builder.append_pax_extensions(more.iter().map(|(name, value)| (&name[..], *value)))?;
-        let path = OsStr::from_bytes(key);
+        let path = names::holdable(key);
         match link {
             Some(target) => self.builder.append_link(&mut header, path, OsStr::from_bytes(target))?,
             None => self.builder.append_data(&mut header, path, body)?,

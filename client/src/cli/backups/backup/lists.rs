@@ -43,7 +43,7 @@ fn open(file: &Path) -> Result<Box<dyn Read>, TextError> {
 }
 
 fn path(bytes: &[u8]) -> PathBuf {
-    OsStr::from_bytes(bytes).into()
+    OsStr::from_bytes(bytes).into_owned().into()
 }
 
 /// The path on a line. An existing path is taken literally, even if it begins with `#` or ends in a blank.

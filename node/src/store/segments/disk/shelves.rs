@@ -59,7 +59,7 @@ pub fn space(store: &Path, shelves: &[PathBuf]) -> io::Result<Space> {
 
 /// Makes an empty folder for a shelf in a `folder` of another disk than `all` others. `None` if it is one of them.
 pub(crate) fn prepare(folder: &Path, all: &[PathBuf]) -> io::Result<Option<PathBuf>> {
-    let shelf = folder.canonicalize()?.join(SHELF);
+    let shelf = os::canonical(folder)?.join(SHELF);
     if all.contains(&shelf) {
         return Ok(None);
     }

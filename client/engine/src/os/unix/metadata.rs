@@ -7,6 +7,7 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
+use crate::os::{FileIdentity, FileMetadata};
 use crate::vault::entry::Kind;
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -14,23 +15,23 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The `statfs` types that may renumber inodes at each mount: FAT, exFAT, FUSE, CIFS and SMB2.
 const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
-/// The fields of `stat` that the standard library has only for some systems.
-pub(crate) trait FileMetadata {
-    fn dev(&self) -> u64;
-    fn ino(&self) -> u64;
-    fn nlink(&self) -> u64;
-    fn rdev(&self) -> u64;
-    fn blocks(&self) -> u64;
-    fn mode(&self) -> u32;
-    fn uid(&self) -> u32;
-    fn gid(&self) -> u32;
-    /// When its contents last changed, in nanoseconds since 1970.
-    fn mtime_ns(&self) -> i64;
-    /// When its contents or its metadata last changed.
-    fn ctime_ns(&self) -> i64;
+/// Metadata with a [`FileIdentity`].
+pub(crate) type Stat = Metadata;
+
+pub(crate) fn stat(path: &Path) -> io::Result<Stat> {
+    path.metadata()
 }
 
-impl FileMetadata for Metadata {
+/// Follows no link.
+pub(crate) fn lstat(path: &Path) -> io::Result<Stat> {
+    path.symlink_metadata()
+}
+
+pub(crate) fn fstat(file: &fs::File) -> io::Result<Stat> {
+    file.metadata()
+}
+
+impl FileIdentity for Stat {
     fn dev(&self) -> u64 {
         MetadataExt::dev(self)
     }
@@ -43,6 +44,12 @@ impl FileMetadata for Metadata {
         MetadataExt::nlink(self)
     }
 
+    fn ctime_ns(&self) -> i64 {
+        self.ctime().saturating_mul(SECOND_NS).saturating_add(self.ctime_nsec())
+    }
+}
+
+impl FileMetadata for Metadata {
     fn rdev(&self) -> u64 {
         MetadataExt::rdev(self)
     }
@@ -55,20 +62,24 @@ impl FileMetadata for Metadata {
         MetadataExt::mode(self)
     }
 
-    fn uid(&self) -> u32 {
-        MetadataExt::uid(self)
-    }
-
-    fn gid(&self) -> u32 {
-        MetadataExt::gid(self)
+    fn owner(&self) -> Option<(u32, u32)> {
+        Some((self.uid(), self.gid()))
     }
 
     fn mtime_ns(&self) -> i64 {
         self.mtime().saturating_mul(SECOND_NS).saturating_add(self.mtime_nsec())
     }
 
-    fn ctime_ns(&self) -> i64 {
-        self.ctime().saturating_mul(SECOND_NS).saturating_add(self.ctime_nsec())
+    fn flags(&self) -> Option<u32> {
+        None
+    }
+
+    fn is_placeholder(&self) -> bool {
+        // SF_DATALESS.
+        #[cfg(target_os = "macos")]
+        return self.is_file() && std::os::macos::fs::MetadataExt::st_flags(self) & 0x4000_0000 != 0;
+        #[cfg(not(target_os = "macos"))]
+        false
     }
 }
 
@@ -96,12 +107,18 @@ pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
-pub(crate) fn permissions(mode: u32) -> Permissions {
-    Permissions::from_mode(mode)
+/// Lets every user read a file, if its file system has modes.
+pub(crate) fn share(file: &fs::File) {
+    let _ = file.set_permissions(Permissions::from_mode(0o644));
+}
+
+/// The mode has all of them that mean anything here.
+pub(crate) fn set_flags(_: &Path, _: u32) -> io::Result<()> {
+    Ok(())
 }
 
 pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
-    fs::set_permissions(path, permissions(mode))
+    fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 /// Follows no link.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
+use crate::os::Xattrs;
 use crate::vault::attributes::Attributes;
 
 /// Most bytes of extended attributes kept per file, and the overhead of each attribute in an entry.
@@ -21,14 +22,6 @@ const XATTR_NAMES: usize = 64 << 10;
 const ABSENT: Errno = Errno::NODATA;
 #[cfg(not(target_os = "linux"))]
 const ABSENT: Errno = Errno::NOATTR;
-
-#[derive(Debug, Default)]
-pub(crate) struct Xattrs {
-    /// Names and values, sorted.
-    pub(crate) kept: Vec<(Bytes, Bytes)>,
-    /// The names that were not kept, each with the reason.
-    pub(crate) lacking: Vec<(Bytes, io::Error)>,
-}
 
 /// Reads all but the `unwanted` attributes, without following a link. Fails if they cannot be listed.
 pub(crate) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {

@@ -18,3 +18,17 @@ pub(crate) fn group() -> u32 {
 pub(crate) fn has_ended(id: i32) -> bool {
     Pid::from_raw(id).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH))
 }
+
+/// Keeps an idle machine from sleeping, on Windows only.
+pub(crate) struct Wakefulness;
+
+impl Wakefulness {
+    pub(crate) fn begin() -> Self {
+        Self
+    }
+}
+
+/// Where programs keep what belongs to this user on this machine.
+pub(crate) fn data_folder(base: &impl etcetera::BaseStrategy) -> std::path::PathBuf {
+    base.data_dir()
+}

@@ -11,17 +11,12 @@ use potluck_proto::os::DIRECT;
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 
+use crate::os::FileAt;
 use crate::vault::entry::Kind;
+use crate::vault::path::PATH_LIMIT;
 
 /// Whether [`make_special`] works on this system.
 pub(crate) const MAKES_SPECIAL: bool = cfg!(target_os = "linux");
-
-/// Reads and writes that leave a file's cursor alone.
-pub(crate) trait FileAt {
-    fn read_exact_at(&self, into: &mut [u8], offset: u64) -> io::Result<()>;
-
-    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-}
 
 impl FileAt for File {
     fn read_exact_at(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
@@ -85,9 +80,13 @@ pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> io::Resu
     Err(io::ErrorKind::WouldBlock.into())
 }
 
-/// A short path to `name` in an open folder, however deep that lies.
-pub(crate) fn path_through(folder: &File, name: &OsStr) -> PathBuf {
-    Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name)
+/// A path to the same file that is short enough, and the open folder that it may lead through.
+pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
+    let (Some(folder), Some(name), PATH_LIMIT..) = (path.parent(), path.file_name(), path.as_os_str().len()) else {
+        return Ok((path, None));
+    };
+    let folder = File::open(folder)?;
+    Ok((Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name), Some(folder)))
 }
 
 /// Whether the error says that a path is not there, or no longer on its network share.
@@ -99,8 +98,29 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().mode(mode).create(path)
 }
 
+/// Replaces a file or link that is there.
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
+    if path.symlink_metadata().is_ok() {
+        std::fs::remove_file(path)?;
+    }
     std::os::unix::fs::symlink(target, path)
+}
+
+/// Renames a file over any other.
+pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
+    std::fs::rename(from, to)
+}
+
+/// After this, closing the file leaves its time alone.
+pub(crate) fn end_writing(_: &File) {}
+
+pub(crate) fn list(folder: &Path) -> io::Result<std::fs::ReadDir> {
+    folder.read_dir()
+}
+
+/// Whether a name in a folder is one that the system keeps on every disk, and that nobody can read.
+pub(crate) fn is_systems_own(_: &Path, _: &OsStr) -> bool {
+    false
 }
 
 /// Makes a pipe, a socket or a device, open to its owner only.

@@ -5,9 +5,6 @@ use std::process::Command;
 
 const SUPPLIES: &str = "/sys/class/power_supply";
 
-/// The percentage below which a battery is low.
-const LOW: u8 = 30;
-
 /// Whether the machine is known to run on battery.
 pub(crate) fn on_battery() -> bool {
     if cfg!(target_os = "macos") {
@@ -30,7 +27,7 @@ pub(crate) fn is_battery_low() -> bool {
     on_battery()
         && std::fs::read_dir(SUPPLIES)
             .map_or_else(|_| by_pmset(), |all| all.flatten().filter_map(of).max())
-            .is_some_and(|charge| charge < LOW)
+            .is_some_and(|charge| charge < super::LOW)
 }
 
 /// Whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power` documentation.

@@ -1,0 +1,55 @@
+//! Safe forms of the system's calls.
+
+#![expect(unsafe_code, reason = "the standard library does not wrap these")]
+
+use std::fs::File;
+use std::io;
+use std::os::windows::io::AsRawHandle;
+
+use potluck_proto::os::windows::{checked, is_among};
+use windows_sys::Win32::Foundation::{CloseHandle, ERROR_INVALID_PARAMETER, WAIT_OBJECT_0};
+use windows_sys::Win32::Storage::FileSystem::{
+    BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FileBasicInfo, GetFileInformationByHandle,
+    GetFileInformationByHandleEx, SetFileInformationByHandle,
+};
+use windows_sys::Win32::System::Power::{ES_CONTINUOUS, ES_SYSTEM_REQUIRED, SetThreadExecutionState};
+use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, WaitForSingleObject};
+
+const BASIC_LEN: u32 = size_of::<FILE_BASIC_INFO>() as u32;
+
+pub(super) fn information(file: &File) -> io::Result<(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO)> {
+    let (mut ids, mut basic) = (BY_HANDLE_FILE_INFORMATION::default(), FILE_BASIC_INFO::default());
+    // SAFETY: the handle is open, and each output has the type of its class.
+    unsafe {
+        checked(GetFileInformationByHandle(file.as_raw_handle(), &mut ids))?;
+        checked(GetFileInformationByHandleEx(file.as_raw_handle(), FileBasicInfo, (&raw mut basic).cast(), BASIC_LEN))?;
+    }
+    Ok((ids, basic))
+}
+
+/// Sets the fields that are not zero.
+pub(super) fn set_basic(file: &File, basic: FILE_BASIC_INFO) -> io::Result<()> {
+    // SAFETY: the handle is open, and the input has the type of its class.
+    checked(unsafe {
+        SetFileInformationByHandle(file.as_raw_handle(), FileBasicInfo, (&raw const basic).cast(), BASIC_LEN)
+    })
+}
+
+pub(crate) fn has_ended(id: i32) -> bool {
+    // SAFETY: the handle is used only if there is one, and closed once.
+    unsafe {
+        let process = OpenProcess(PROCESS_SYNCHRONIZE, 0, id.cast_unsigned());
+        if process.is_null() {
+            return is_among(&io::Error::last_os_error(), &[ERROR_INVALID_PARAMETER]);
+        }
+        let has_ended = WaitForSingleObject(process, 0) == WAIT_OBJECT_0;
+        CloseHandle(process);
+        has_ended
+    }
+}
+
+/// Keeps an idle machine awake until this thread ends.
+pub(super) fn stay_awake() {
+    // SAFETY: it takes only flags.
+    unsafe { SetThreadExecutionState(ES_CONTINUOUS | ES_SYSTEM_REQUIRED) };
+}

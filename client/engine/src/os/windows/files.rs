@@ -1,0 +1,155 @@
+//! Opens, reads and makes files. Every handle lets other programs write, rename and delete.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::os::windows::fs::{FileExt, FileTypeExt, symlink_dir, symlink_file};
+use std::path::{Component, Path, PathBuf, Prefix};
+use std::time::SystemTime;
+
+use potluck_proto::os::windows::verbatim;
+use potluck_proto::os::{canonical, shut_out_others, when_free};
+
+use super::metadata::{fstat, lstat, set_mode};
+use crate::os::{FileAt, FileIdentity, FileMetadata};
+use crate::vault::entry::Kind;
+
+pub(crate) const MAKES_SPECIAL: bool = false;
+
+const SYSTEMS_OWN: [&str; 6] =
+    ["$Recycle.Bin", "System Volume Information", "pagefile.sys", "swapfile.sys", "hiberfil.sys", "DumpStack.log.tmp"];
+
+/// Repeats a `step` until `len` bytes are done. Each moves the cursor, so that is put back.
+fn whole(
+    mut file: &File,
+    len: usize,
+    short: ErrorKind,
+    mut step: impl FnMut(usize) -> io::Result<usize>,
+) -> io::Result<()> {
+    let (cursor, mut done) = (file.stream_position()?, Ok(0));
+    while let Ok(at) = done
+        && at < len
+    {
+        done = step(at).and_then(|more| if more == 0 { Err(short.into()) } else { Ok(at + more) });
+    }
+    file.seek(SeekFrom::Start(cursor)).and(done).map(drop)
+}
+
+impl FileAt for File {
+    fn read_exact_at(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
+        whole(self, into.len(), ErrorKind::UnexpectedEof, |at| self.seek_read(&mut into[at..], offset + at as u64))
+    }
+
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        whole(self, bytes.len(), ErrorKind::WriteZero, |at| self.seek_write(&bytes[at..], offset + at as u64))
+    }
+}
+
+/// The flag against links would also pass by the drivers that supply a compressed or deduplicated file's bytes.
+pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
+    let there = lstat(path)?;
+    let file = (there.is_file() && !there.is_placeholder()).then(|| File::open(verbatim(path)?)).transpose()?;
+    // Some shares give a file another id each time.
+    let is_it = |file: &File| fstat(file).is_ok_and(|opened| opened.ino() == there.ino()) || !path.is_symlink();
+    file.filter(is_it).ok_or_else(|| io::Error::other("it is no longer a regular file"))
+}
+
+pub(crate) fn open_direct(_: &Path) -> Option<File> {
+    None
+}
+
+/// Only mounts ask.
+pub(crate) fn space(_: &File) -> io::Result<(u64, u64)> {
+    Err(ErrorKind::Unsupported.into())
+}
+
+pub(crate) fn hole_end(_: &File, _: u64) -> io::Result<Option<u64>> {
+    Ok(None)
+}
+
+pub(crate) fn prefetch(_: &File, _: u64, _: usize) {}
+
+pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<()> {
+    Err(ErrorKind::WouldBlock.into())
+}
+
+/// A path may be eight times as long as a key.
+pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
+    Ok((path, None))
+}
+
+pub(crate) fn is_gone(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::NotFound
+}
+
+pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
+    fs::create_dir(path)?;
+    // A share's server knows this user under another id, and would lock it out.
+    let is_local = || canonical(path).is_ok_and(|real| !real.as_os_str().as_encoded_bytes().starts_with(br"\\"));
+    if mode & 0o077 == 0 && is_local() { shut_out_others(path) } else { Ok(()) }
+}
+
+/// Most users may make no link, so what is there goes only once the new one exists.
+pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
+    let target: PathBuf = Path::new(target).components().collect();
+    let (draft, meant) =
+        (path.with_file_name(format!(".link.potluck-{}", std::process::id())), path.with_file_name(&target));
+    // Looking at a share would log on to a server that the snapshot has chosen.
+    let is_remote =
+        matches!(target.components().next(), Some(Component::Prefix(it)) if !matches!(it.kind(), Prefix::Disk(_)));
+    let is_hidden = is_remote
+        || target.starts_with(r"\??")
+        || Vec::from_iter(meant.ancestors()).iter().rev().any(|it| it.is_symlink());
+    let is_folder = if is_hidden { target.extension().is_none() } else { meant.is_dir() };
+    let made = if is_folder { symlink_dir(&target, &draft) } else { symlink_file(&target, &draft) };
+    made.and_then(|()| draft.symlink_metadata())
+        .map_err(|why| io::Error::other(format!("a link needs NTFS, and an administrator or Developer Mode: {why}")))?;
+    match path.symlink_metadata() {
+        Ok(there) if there.file_type().is_symlink_dir() => fs::remove_dir(path)?,
+        Ok(_) => fs::remove_file(path)?,
+        Err(_) => {}
+    }
+    fs::rename(draft, path)
+}
+
+pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
+    let is_guarded = to.symlink_metadata().is_ok_and(|there| there.is_file() && there.permissions().readonly());
+    if is_guarded {
+        set_mode(to, 0o600)?;
+    }
+    when_free(|| fs::rename(from, to)).inspect_err(|_| _ = is_guarded.then(|| set_mode(to, 0o400)))
+}
+
+/// A handle that has written sets the time when it is closed, unless a time was set through it.
+pub(crate) fn end_writing(file: &File) {
+    // Setting the true time reports a failure.
+    let _ = file.set_modified(SystemTime::now());
+}
+
+pub(crate) fn list(folder: &Path) -> io::Result<fs::ReadDir> {
+    verbatim(folder)?.read_dir()
+}
+
+pub(crate) fn is_systems_own(folder: &Path, name: &OsStr) -> bool {
+    folder.parent().is_none() && SYSTEMS_OWN.iter().any(|own| name.eq_ignore_ascii_case(own))
+}
+
+pub(crate) fn make_special(_: &Path, _: Kind, _: u64) -> io::Result<()> {
+    Err(ErrorKind::Unsupported.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_being_read_keeps_its_cursor_and_can_be_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, mut part) = (folder.path().join("file"), [0; 3]);
+        fs::write(&path, "abcdef").unwrap();
+        let file = open_unfollowed(&path).unwrap();
+        assert!(file.read_exact_at(&mut part, 4).is_err() && file.read_exact_at(&mut part, 2).is_ok());
+        fs::remove_file(&path).unwrap();
+        assert_eq!((&part, io::read_to_string(file).unwrap().as_str()), (b"cde", "abcdef"));
+    }
+}

@@ -1,0 +1,158 @@
+//! Windows. The namesakes in `unix` say what each function is for.
+
+pub(crate) mod calls;
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal};
+use std::net::SocketAddr;
+use std::os::windows::io::{AsHandle, OwnedHandle};
+use std::os::windows::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use potluck_proto::os::Termination;
+use windows_sys::Win32::System::Threading::{BELOW_NORMAL_PRIORITY_CLASS, CREATE_NO_WINDOW};
+
+pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
+
+pub(crate) const HAS_TIMERS: bool = false;
+pub(crate) const HOME_VARIABLE: &str = "USERPROFILE";
+
+/// The last three are the user's registry, which is always locked.
+pub(crate) const CACHES: [&str; 6] =
+    [".cache", r"AppData\Local", r"AppData\LocalLow", "NTUSER.DAT", "ntuser.dat.LOG1", "ntuser.dat.LOG2"];
+
+/// Bytes of stack. A main thread gets a quarter of what it has on Linux.
+const STACK: usize = 16 << 20;
+
+pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
+    // A node in the background would keep the caller's pipes open for ever.
+    [io::stdin().as_handle(), io::stdout().as_handle(), io::stderr().as_handle()]
+        .into_iter()
+        .for_each(calls::keep_from_children);
+    match std::thread::Builder::new().stack_size(STACK).spawn(main) {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        Err(_) => main(),
+    }
+}
+
+/// A process in the background has a console too, at which nobody could answer.
+pub(crate) fn has_terminal() -> bool {
+    io::stderr().is_terminal()
+}
+
+pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
+    Ok(stream.as_handle().try_clone_to_owned()?.into())
+}
+
+/// The parent's [`Group`] sees to that.
+pub(crate) fn end_with_parent() {}
+
+/// Only administrators can see the arguments of another user's browser.
+pub(crate) fn is_own_user(_: SocketAddr, _: u16) -> bool {
+    true
+}
+
+/// Users have no numbers.
+pub(crate) fn user_id() -> u32 {
+    0
+}
+
+pub(crate) fn is_root() -> bool {
+    false
+}
+
+pub(crate) fn may_write(folder: &Path) -> bool {
+    tempfile::tempfile_in(folder).is_ok()
+}
+
+pub(crate) fn lacks_disk_access() -> Option<String> {
+    None
+}
+
+/// One of the system's folders, which is `usual`ly on C.
+pub(crate) fn folder(variable: &str, usual: &str) -> PathBuf {
+    std::env::var_os(variable).map_or_else(|| Path::new(r"C:\").join(usual), PathBuf::from)
+}
+
+/// One of the system's programs. A search would begin beside this one, among the user's downloads.
+pub(crate) fn system_program(name: &str) -> Command {
+    Command::new(folder("SystemRoot", "Windows").join("System32").join(name))
+}
+
+pub(crate) fn shell(line: &str) -> Command {
+    let mut shell = system_program("cmd.exe");
+    shell.raw_arg(format!("/D /S /C \"{line}\""));
+    shell
+}
+
+/// A command line of words without quotes, which no path has.
+pub(crate) fn quoted(words: &[&Path]) -> String {
+    let one = |word: String| format!("\"{word}{}\"", &word[word.trim_end_matches('\\').len()..]);
+    Vec::from_iter(words.iter().map(|word| one(word.display().to_string()))).join(" ")
+}
+
+pub(crate) fn browse(address: &str) -> bool {
+    calls::open(address).is_ok()
+}
+
+pub(crate) fn detach(command: &mut Command) -> &mut Command {
+    command.current_dir(folder("SystemRoot", "Windows")).creation_flags(CREATE_NO_WINDOW)
+}
+
+pub(crate) fn become_process(command: &mut Command) -> io::Error {
+    command.spawn().map_or_else(|error| error, |_| std::process::exit(0))
+}
+
+/// No other program hears a request to stop.
+pub(crate) fn runs_with(_: u32, _: &str) -> bool {
+    true
+}
+
+pub(crate) struct Group {
+    pub(crate) leader: tokio::process::Child,
+    /// Closing it ends all the processes.
+    job: Option<OwnedHandle>,
+}
+
+impl Group {
+    pub(crate) fn start(program: &Path, arrange: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
+        let mut command = tokio::process::Command::new(program);
+        arrange(command.creation_flags(CREATE_NO_WINDOW | BELOW_NORMAL_PRIORITY_CLASS));
+        let leader = command.spawn()?;
+        Ok(Self { job: Some(calls::job_for(&leader)?), leader })
+    }
+
+    pub(crate) fn ask_to_stop(&self) {
+        // One that does not listen yet is killed after its grace.
+        let _ = self.leader.id().map(Termination::ask);
+    }
+
+    pub(crate) fn kill(&mut self) {
+        // The job alone would let it end with 0.
+        let _ = self.leader.start_kill();
+        self.job = None;
+    }
+}
+
+pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
+    let marks = |about: io::Result<fs::Metadata>| about.and_then(|it| Ok((it.created()?, it.modified()?))).ok();
+    marks(file.metadata()) == marks(path.metadata())
+}
+
+/// A link needs a privilege, so this is a file with the path.
+pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
+    potluck_proto::durable::replace(name, folder.to_str().ok_or(io::ErrorKind::InvalidFilename)?.as_bytes())
+}
+
+pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
+    fs::read_to_string(name).ok().map(PathBuf::from)
+}
+
+pub(crate) fn roots() -> Vec<String> {
+    ('A'..='Z').filter(|letter| Path::new(&format!(r"{letter}:\")).is_dir()).map(String::from).collect()
+}
+
+pub(crate) fn exit_of_mount(_: &(dyn std::error::Error + 'static)) -> Option<crate::ExitCode> {
+    None
+}

@@ -1,0 +1,119 @@
+//! Safe forms of the system's calls.
+
+#![expect(unsafe_code, reason = "the standard library does not wrap these")]
+
+use std::ffi::OsStr;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::windows::io::{AsHandle, AsRawHandle, BorrowedHandle, HandleOrNull, OwnedHandle};
+use std::path::Path;
+use std::ptr::null;
+use std::time::Duration;
+
+use potluck_proto::os::is_in_use;
+use potluck_proto::os::windows::{checked, wide};
+use windows_sys::Win32::Foundation::{HANDLE_FLAG_INHERIT, SetHandleInformation, WAIT_OBJECT_0};
+use windows_sys::Win32::Storage::FileSystem::LockFile;
+use windows_sys::Win32::System::Console::{
+    CONSOLE_SCREEN_BUFFER_INFO, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode, GetConsoleScreenBufferInfo,
+    SetConsoleMode,
+};
+use windows_sys::Win32::System::JobObjects::{
+    AssignProcessToJobObject, CreateJobObjectW, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE,
+    JOBOBJECT_EXTENDED_LIMIT_INFORMATION, JobObjectExtendedLimitInformation, SetInformationJobObject,
+};
+use windows_sys::Win32::System::Power::{GetSystemPowerStatus, SYSTEM_POWER_STATUS};
+use windows_sys::Win32::System::Threading::{GetExitCodeProcess, WaitForSingleObject};
+use windows_sys::Win32::UI::Shell::{
+    SEE_MASK_FLAG_NO_UI, SEE_MASK_NOASYNC, SEE_MASK_NOCLOSEPROCESS, SHELLEXECUTEINFOW, ShellExecuteExW,
+};
+use windows_sys::Win32::UI::WindowsAndMessaging::{SW_HIDE, SW_SHOWNORMAL};
+
+pub(crate) fn columns(stream: impl AsHandle) -> Option<usize> {
+    let mut screen = CONSOLE_SCREEN_BUFFER_INFO::default();
+    // SAFETY: the handle is borrowed for the call.
+    checked(unsafe { GetConsoleScreenBufferInfo(stream.as_handle().as_raw_handle(), &mut screen) }).ok()?;
+    Some(usize::from(screen.srWindow.Right.abs_diff(screen.srWindow.Left)) + 1)
+}
+
+/// Switches a console's escape sequences on.
+pub(crate) fn shows_colour(stream: impl AsHandle) -> bool {
+    let (console, mut mode) = (stream.as_handle().as_raw_handle(), 0);
+    // SAFETY: the stream outlives the calls.
+    unsafe {
+        GetConsoleMode(console, &mut mode) != 0
+            && SetConsoleMode(console, mode | ENABLE_VIRTUAL_TERMINAL_PROCESSING) != 0
+    }
+}
+
+pub(super) fn keep_from_children(handle: BorrowedHandle<'_>) {
+    // SAFETY: the handle is borrowed. A missing stream's is null, for which this fails.
+    unsafe { SetHandleInformation(handle.as_raw_handle(), HANDLE_FLAG_INHERIT, 0) };
+}
+
+/// Nobody can read locked bytes, so this locks one that lies far behind the file's end.
+pub(crate) fn try_lock_readable(file: &File) -> Result<(), TryLockError> {
+    // SAFETY: the handle is open.
+    checked(unsafe { LockFile(file.as_raw_handle(), 0, 1, 1, 0) })
+        .map_err(|error| if is_in_use(&error) { TryLockError::WouldBlock } else { TryLockError::Error(error) })
+}
+
+/// A job whose closing ends this process and those that it starts.
+pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> {
+    let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
+    limits.BasicLimitInformation.LimitFlags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE;
+    let (process, len) = (child.raw_handle().ok_or(io::ErrorKind::NotFound)?, size_of_val(&limits) as u32);
+    // SAFETY: the job's handle is new, the child's is borrowed, and the input has the type of its class.
+    unsafe {
+        let job = OwnedHandle::try_from(HandleOrNull::from_raw_handle(CreateJobObjectW(null(), null())))
+            .map_err(|_| io::Error::last_os_error())?;
+        checked(SetInformationJobObject(
+            job.as_raw_handle(),
+            JobObjectExtendedLimitInformation,
+            (&raw const limits).cast(),
+            len,
+        ))?;
+        checked(AssignProcessToJobObject(job.as_raw_handle(), process)).map(|()| job)
+    }
+}
+
+/// The battery's charge in percent, while the machine is known to run on it.
+pub(crate) fn battery() -> Option<u8> {
+    let mut status = SYSTEM_POWER_STATUS::default();
+    // SAFETY: it only fills the status.
+    checked(unsafe { GetSystemPowerStatus(&mut status) }).ok()?;
+    (status.ACLineStatus == 0).then_some(status.BatteryLifePercent)
+}
+
+fn execute(verb: &str, file: &OsStr, line: &str, window: i32) -> io::Result<Option<OwnedHandle>> {
+    let (verb, file, line) = (wide(verb), wide(file), wide(line));
+    let mut order = SHELLEXECUTEINFOW {
+        cbSize: size_of::<SHELLEXECUTEINFOW>() as u32,
+        fMask: SEE_MASK_NOASYNC | SEE_MASK_NOCLOSEPROCESS | SEE_MASK_FLAG_NO_UI,
+        lpVerb: verb.as_ptr(),
+        lpFile: file.as_ptr(),
+        lpParameters: line.as_ptr(),
+        nShow: window,
+        ..Default::default()
+    };
+    // SAFETY: the texts are terminated and outlive the call. The mask makes the handle ours, if there is one.
+    unsafe {
+        checked(ShellExecuteExW(&mut order)).map(|()| HandleOrNull::from_raw_handle(order.hProcess).try_into().ok())
+    }
+}
+
+pub(super) fn open(address: &str) -> io::Result<()> {
+    execute("open", address.as_ref(), "", SW_SHOWNORMAL).map(drop)
+}
+
+/// Asks for an administrator's consent, runs a program, and returns its exit code.
+pub(crate) fn elevate(program: &Path, line: &str, deadline: Duration) -> io::Result<u32> {
+    let (process, mut code) = (execute("runas", program.as_ref(), line, SW_HIDE)?.ok_or(io::ErrorKind::NotFound)?, 0);
+    // SAFETY: the handle is open.
+    unsafe {
+        if WaitForSingleObject(process.as_raw_handle(), deadline.as_millis() as u32) != WAIT_OBJECT_0 {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        checked(GetExitCodeProcess(process.as_raw_handle(), &mut code)).map(|()| code)
+    }
+}

@@ -1,0 +1,73 @@
+//! Windows. Files inherit their folder's access list there, so their owners do not matter.
+
+mod doctor;
+pub(crate) mod files;
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+
+use potluck_proto::os::windows::is_among;
+use windows_sys::Win32::Foundation as codes;
+
+pub(crate) use self::doctor::examine;
+pub(crate) use self::files as unbuffered;
+
+pub(crate) mod owner {
+    use std::path::Path;
+
+    use potluck_proto::os::windows::access;
+
+    pub(crate) fn hand_over(_: &Path) {}
+
+    /// Lets the service into a folder on a further disk. If that fails, its next start names the folder.
+    pub(crate) fn hand_over_to(_: &Path, shelf: &Path) {
+        let _ = access::user().and_then(|user| access::reserve_folder(shelf, &[access::ACCOUNT, &user]));
+    }
+
+    pub(crate) fn advice(_: &Path) -> Option<String> {
+        Some("Run this as the user who has set the node up, or as an administrator".into())
+    }
+}
+
+pub(crate) fn other_owner(_: &Metadata) -> Option<u32> {
+    None
+}
+
+pub(crate) fn inherit(_: &Path, _: &Metadata) {}
+
+pub(crate) fn denied_text() -> String {
+    io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
+}
+
+pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
+    is_among(error, &[codes::ERROR_TOO_MANY_OPEN_FILES, codes::ERROR_NO_SYSTEM_RESOURCES])
+}
+
+#[cfg(any(test, feature = "testing"))]
+pub(crate) fn disk_error() -> io::Error {
+    io::Error::from_raw_os_error(codes::ERROR_IO_DEVICE.cast_signed())
+}
+
+pub(crate) fn may_write(path: &Path) -> bool {
+    File::options().write(true).open(path).is_ok()
+}
+
+pub(crate) fn is_stderr_the_journal() -> bool {
+    false
+}
+
+pub(crate) fn network_table(_: &str) -> String {
+    String::new()
+}
+
+/// The router of the adapter that has the address `own`, and for IPv6 that adapter's index.
+pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+    let adapters =
+        ipconfig::get_adapters().inspect_err(|error| tracing::warn!(%error, "cannot list the adapters")).ok()?;
+    let adapter = adapters.iter().find(|adapter| adapter.ip_addresses().contains(&own))?;
+    let router =
+        adapter.gateways().iter().find(|router| router.is_ipv4() == own.is_ipv4() && !router.is_unspecified())?;
+    Some((*router, if own.is_ipv4() { 0 } else { adapter.ipv6_if_index() }))
+}

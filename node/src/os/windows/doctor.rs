@@ -1,0 +1,87 @@
+//! Checks what `join` has asked of Windows: the keys' access lists, the firewall's rule and the service.
+
+use std::path::{Path, PathBuf};
+
+use potluck_proto::os::windows::{SERVICE, access};
+use windows_service::service::{ServiceAccess, ServiceStartType, ServiceState};
+use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
+use winreg::types::FromRegValue;
+
+/// `netsh` prints these only in the user's language.
+const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\FirewallPolicy\FirewallRules";
+
+/// One sentence for each check. A flaw is an error.
+pub(crate) fn examine(data: &Path) -> Vec<Result<String, String>> {
+    vec![keys(data), firewall(), service()]
+}
+
+fn keys(data: &Path) -> Result<String, String> {
+    let folder = |name| std::env::var_os(name).map(PathBuf::from);
+    let home = folder("POTLUCK_HOME").or_else(|| Some(folder("LOCALAPPDATA")?.join("potluck")));
+    let vaults = home.iter().flat_map(std::fs::read_dir).flatten().flatten();
+    let keys = vaults.map(|vault| vault.path().join("device.key")).chain([data.join("cluster.key")]);
+    for key in keys.filter(|key| key.exists()).chain([data.join("node.key")]) {
+        let shown = key.display();
+        if access::is_open_to_others(&key).map_err(|why| format!("The access list of {shown} cannot be read: {why}"))? {
+            return Err(format!(
+                "Other users can read {shown}. Remove them under Properties, Security; that needs NTFS."
+            ));
+        }
+    }
+    Ok("The keys' access lists admit no group of other users.".into())
+}
+
+fn firewall() -> Result<String, String> {
+    let key = winreg::HKLM.open_subkey(RULES).map_err(|why| format!("The firewall's rules cannot be read: {why}"))?;
+    judge(key.enum_values().flatten().flat_map(|(_, rule)| String::from_reg_value(&rule)))
+}
+
+fn judge(rules: impl Iterator<Item = String>) -> Result<String, String> {
+    let rules = Vec::from_iter(rules.map(|rule| rule.to_lowercase()));
+    let applies =
+        |rule: &&String| rule.contains("|active=true|") && rule.contains("|dir=in|") && !rule.contains("|protocol=6|");
+    let with = |action, field: String| {
+        rules.iter().filter(applies).find(|rule| rule.contains(action) && rule.contains(&field))
+    };
+    let own = with("|action=allow|", format!("|name={SERVICE}|"));
+    let program = own.and_then(|rule| rule.split('|').find(|field| field.starts_with("app=")));
+    let program = program.ok_or("The firewall has no rule for the node's service: 'potluck join' adds it.")?;
+    match with("|action=block|", format!("|{program}|")) {
+        Some(_) => Err("A rule of the firewall blocks the node. Run wf.msc, and delete it under Inbound Rules.".into()),
+        None => Ok("The firewall has the node's rule.".into()),
+    }
+}
+
+fn service() -> Result<String, String> {
+    let ask = || {
+        let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
+        let service = manager.open_service(SERVICE, ServiceAccess::QUERY_STATUS | ServiceAccess::QUERY_CONFIG)?;
+        windows_service::Result::Ok((service.query_status()?.current_state, service.query_config()?.start_type))
+    };
+    match ask() {
+        Ok((ServiceState::Running, ServiceStartType::AutoStart)) => {
+            Ok("The service runs, and starts with the machine.".into())
+        }
+        Ok((ServiceState::Running, _)) => {
+            Err("The service does not start with the machine: run 'potluck join'.".into())
+        }
+        Ok(_) => Err("The service does not run: 'potluck join' starts it.".into()),
+        Err(_) => Err("No service was found, so no node starts with the machine.".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_active_rule_counts_and_a_block_beats_it() {
+        let own = r"v2.30|Action=Allow|Active=TRUE|Dir=In|Protocol=17|App=C:\P\potluck.exe|Name=potluck-node|";
+        let block = r"v2.10|Action=Block|Active=TRUE|Dir=In|Protocol=17|App=C:\p\potluck.exe|Name=potluck|";
+        let passes = |rules: &[&str]| judge(rules.iter().map(ToString::to_string)).is_ok();
+        assert!(
+            passes(&[own]) && passes(&[own, &block.replace("=17", "=6")]) && passes(&[own, &block.replace("C:", "D:")])
+        );
+        assert!(!passes(&[]) && !passes(&[&own.replace("TRUE", "FALSE")]) && !passes(&[own, block]));
+    }
+}
