@@ -42,3 +42,28 @@ use_toolchain() {
 sysroot() {
     echo "$TOOLS/$1-conda-linux-gnu/sysroot"
 }
+
+WINDOWS=x86_64-pc-windows-gnu
+MACOS=aarch64-apple-darwin
+CROSS_TOOLS=$PWD/target/cross-tools
+
+# Installs a Rust that has the standard library for macOS and as source, once, and makes cargo use it.
+use_cross_rust() {
+    [ -d "$CROSS_TOOLS/lib/rustlib/$MACOS" ] || micromamba create --quiet --yes --no-deps \
+        --prefix "$CROSS_TOOLS" --override-channels --channel conda-forge \
+        {rust,rust-src,rust-std-{x86_64-unknown-linux-gnu,"$MACOS"}}="$RUST"
+    PATH=$CROSS_TOOLS/bin:$PATH
+}
+
+# cargo_for_windows VERB ARGUMENT...: links with MinGW. No standard library is packaged for that, so cargo builds one.
+cargo_for_windows() (
+    local part libraries=$CROSS_TOOLS/lib/rustlib
+    use_cross_rust
+    export RUSTC_BOOTSTRAP=1
+    mkdir -p "$libraries/$WINDOWS/lib"
+    for part in rsbegin rsend; do
+        [ -e "$libraries/$WINDOWS/lib/$part.o" ] || rustc --target $WINDOWS --emit obj \
+            -o "$libraries/$WINDOWS/lib/$part.o" "$libraries/src/rust/library/rtstartup/$part.rs"
+    done
+    CARGO_BUILD_TARGET=$WINDOWS cargo "$1" -Zbuild-std=std,panic_unwind "${@:2}"
+)
