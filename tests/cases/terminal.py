@@ -34,6 +34,6 @@ while select.select([terminal], [], [], PATIENCE_S)[0]:
         answer = talk[1].encode()
         if answer == b"WORD":
             answer = re.findall(rb" %s\.? ([a-z]+)" % asked[1], shown[: asked.start()])[-1]
-        os.write(terminal, answer if answer.endswith(CTRL_D) else answer + b"\n")
+        os.write(terminal, answer if answer.endswith((CTRL_D, b"\r")) else answer + b"\n")
         talk, seen = talk[2:], asked.end()
 sys.exit(f"nothing happens after: {shown[-500:]}")
