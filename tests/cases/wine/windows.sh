@@ -207,10 +207,15 @@ case_webdav_is_the_drive_and_ctrl_c_ends_it() {
 
 case_a_console_has_prompts_and_a_node_without_a_service_stops() {
     boot
-    at_terminal() { env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" "$@"; }
-    at_terminal 'GB]:' $'1GB\r' 'commas' $'Photos\r' -- wine potluck.exe found --no-service --sheet sheet.txt --lock \
-        --listen 127.0.0.1:4821 --http off >shown
+    # Wine makes the terminal raw only after the first question, and wants a carriage return.
+    env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" 'GB]:' $'1GB\r' commas $'Photos\r' -- sh -c 'stty raw -echo &&
+        wine potluck.exe found --no-service --sheet sheet.txt --lock --listen 127.0.0.1:4821 --http off &&
+        touch founded' >shown &
+    # Under Wine, the node and the agent keep that terminal open.
+    eventually test -e c/founded
     shows '/C/Photos' win snapshots
     win leave --yes --force
     ends 1 win node status
+    wait $!
+    grep -aF $'\e[2mnode' shown
 }
