@@ -510,12 +510,15 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let mut writer = session.writer().await.unwrap();
     put(&mut writer, "new", &noise(9, 1 << 20)).await;
     writer.commit().await.unwrap();
-    let mut writer = session.writer().await.unwrap();
+    let new = async || session.reader(&session.state().await.unwrap()).get(b"new").await.unwrap().unwrap();
+    let (untouched, mut writer) = (new().await, session.writer().await.unwrap());
     let recoded = writer.recode(&weak, &Progress::default()).await.unwrap();
     assert!(recoded.chunks > 3 && recoded.left == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
     assert!(!committed.unchanged && committed.losses_survived == 3, "{committed:?}");
-    assert!(committed.bytes_stored < 5 * (24 << 20) / 2 + (1 << 20), "{committed:?}");
+    // Padding adds up to an eighth, depending on where the vault's key cuts.
+    assert!(committed.bytes_stored < 5 * (26 << 20) / 2, "{committed:?}");
+    assert_eq!(new().await, untouched);
 
     let state = session.state().await.unwrap();
     assert!(session.weak(&state).await.unwrap().is_empty());
