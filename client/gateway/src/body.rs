@@ -23,6 +23,10 @@ const PACE: (usize, Duration) = (16 << 10, Duration::from_secs(120));
 /// How long the rest of a refused body is read. A client that is cut off does not see why, and tries again.
 const DRAIN_TIME: Duration = Duration::from_secs(30);
 
+/// Clients that wait to be asked for a body send it after a second all the same. So only an answer within this time
+/// spares them that, and only a body of this size is worth the risk.
+const SPARED: (Duration, u64) = (Duration::from_millis(500), 16 << 20);
+
 /// Bytes of a list that are gathered before its answer begins.
 pub(crate) const LIST_HEAD: usize = 1 << 20;
 
@@ -32,7 +36,7 @@ struct Source {
     pieces: stream::Fuse<BodyDataStream>,
     /// What is left of [`PACE`].
     left: (usize, Duration),
-    /// The client sends the body, and does not wait to be asked.
+    /// The client may send the body without being asked.
     flows: bool,
     counter: IntCounter,
 }
@@ -43,7 +47,9 @@ pub(crate) struct Inflow(Arc<Mutex<Source>>);
 
 impl Inflow {
     pub(crate) fn new(body: Body, headers: &HeaderMap, counter: IntCounter) -> Self {
-        let flows = !headers.contains_key(header::EXPECT);
+        let is_small =
+            text(headers, "content-length").and_then(|len| len.parse().ok()).is_some_and(|len| SPARED.1 > len);
+        let flows = is_small || !headers.contains_key(header::EXPECT);
         Self(Arc::new(Mutex::new(Source { pieces: body.into_data_stream().fuse(), left: PACE, flows, counter })))
     }
 
@@ -64,8 +70,8 @@ impl Inflow {
         }))
     }
 
-    pub(crate) async fn drain(self) {
-        if self.0.lock().await.flows {
+    pub(crate) async fn drain(self, after: Duration) {
+        if after > SPARED.0 || self.0.lock().await.flows {
             let _ = timeout(DRAIN_TIME, async { while let Ok(Some(_)) = self.next().await {} }).await;
         }
     }

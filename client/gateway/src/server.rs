@@ -156,7 +156,7 @@ impl Gateway {
             _ => {}
         }
         match is_admitted.load(Ordering::Relaxed) {
-            true => inflow.drain().await,
+            true => inflow.drain(begun.elapsed()).await,
             false => set(header::CONNECTION, "close"),
         }
         self.metrics.count(door.protocol, status.as_u16(), begun.elapsed().as_secs_f64());
