@@ -174,13 +174,13 @@ impl Drop for NewSheet {
     }
 }
 
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::ExitCode;
     use crate::cli::failure::Failure;
 
-    #[cfg(unix)]
     #[test]
     fn a_sheet_is_never_written_over_and_only_its_owner_reads_it() {
         use std::os::unix::fs::PermissionsExt;
