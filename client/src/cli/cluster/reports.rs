@@ -53,7 +53,7 @@ impl StatusOptions {
 #[cfg(not(feature = "embedded"))]
 pub(crate) fn through_node(
     _: &crate::cli::terminal::screen::Screen,
-    _: &Path,
+    _: &std::path::Path,
 ) -> impl Future<Output = anyhow::Result<crate::tasks::status::Reports>> {
     std::future::ready(Err(Usage("this program was built without the node, so --data does not work".into()).into()))
 }
