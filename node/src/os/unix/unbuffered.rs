@@ -130,6 +130,7 @@ impl Disk {
 
 /// Whether a file or folder lies on btrfs. That keeps a preallocated extent whole for as long as a byte of it is in
 /// use, so cutting a file frees nothing.
+#[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn keeps_cut_space(file: &File) -> bool {
     const BTRFS: u32 = 0x9123_683e;
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 == BTRFS)

@@ -97,6 +97,7 @@ pub(crate) fn kind(metadata: &Metadata) -> Kind {
 }
 
 /// Whether the file system at `place` may give its files other inode numbers at each mount.
+#[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn renumbers(place: &Path) -> bool {
     rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
 }
