@@ -214,6 +214,7 @@ mod tests {
         keys.iter().copied().filter(|key| patterns.matches(key.as_bytes())).collect()
     }
 
+    #[cfg(unix)]
     #[test]
     fn names_fit_anywhere_and_paths_where_they_are() {
         assert_eq!(fitting(&["*.jpg"], &["ann/a.jpg", "ann/a.JPG", "jpg/"]), ["ann/a.jpg"]);
@@ -257,6 +258,7 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
     #[test]
     fn a_backslash_is_part_of_a_name_that_is_there() {
         for (line, key, other) in [

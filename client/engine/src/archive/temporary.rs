@@ -114,7 +114,10 @@ mod tests {
     fn what_a_killed_process_has_left_is_removed_and_nothing_else() {
         let folder = tempfile::tempdir().unwrap();
         let own = TempFile::new(&folder.path().join("own")).unwrap();
-        let mut short = std::process::Command::new("true").spawn().unwrap();
+        let mut short = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--list", "-q", "no such test"])
+            .spawn()
+            .unwrap();
         let ended = short.id();
         short.wait().unwrap();
         let (left, others) = (format!(".a.potluck-{ended}"), [format!("a.potluck-{ended}"), ".b.potluck-x".into()]);

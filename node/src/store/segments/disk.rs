@@ -327,6 +327,7 @@ mod tests {
             assert_eq!(read.read_at(0..1 << 20).unwrap().len(), 3 * BLOCK);
             disk.unlink("b").unwrap();
             assert_eq!(read.read_at(1..2).unwrap(), bytes[1..2]);
+            drop((file, read));
             assert_eq!(disk.open("b").err().unwrap().kind(), io::ErrorKind::NotFound);
             replace(disk, "small", &noise(BLOCK)).unwrap();
             replace(disk, "small", &bytes[..BLOCK]).unwrap();
