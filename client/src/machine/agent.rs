@@ -10,7 +10,7 @@ use potluck_proto::os::Termination;
 use super::error::{MachineError, step};
 use super::job;
 use super::os::Login;
-use super::waiting::patiently;
+use super::waiting::{FOR_AGENT, patiently};
 use crate::agent::folder::{AgentFolder, LOG, Running};
 use crate::agent::selection;
 use crate::session::{Home, VaultFolder};
@@ -89,7 +89,7 @@ impl OwnAgent {
                 .spawn()
                 .map_err(step("cannot start the agent"))?;
         }
-        let running = patiently(|| self.folder.running()).ok_or_else(|| {
+        let running = patiently(FOR_AGENT, || self.folder.running()).ok_or_else(|| {
             let log =
                 fs::read_to_string(self.folder.path(LOG)).ok().and_then(|log| log.lines().last().map(String::from));
             MachineError::Process(format!(
@@ -104,7 +104,7 @@ impl OwnAgent {
         if let Some(Running { pid, .. }) = self.folder.running() {
             Termination::ask(pid).map_err(step("cannot stop the agent"))?;
         }
-        patiently(|| self.folder.running().is_none().then_some(()))
+        patiently(FOR_AGENT, || self.folder.running().is_none().then_some(()))
             .ok_or(MachineError::Process("the agent does not stop".into()))
     }
 }

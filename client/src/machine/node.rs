@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use potluck_node::cli::About;
 use potluck_node::identity::{Identity, IdentityError};
@@ -21,6 +20,7 @@ use super::host::{Host, Listener, Notice};
 use super::job::program;
 use super::os::{service, service_data};
 use super::service::erase_node;
+use super::waiting::{FOR_NODE, patiently};
 use crate::human;
 use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 use crate::session::Home;
@@ -32,10 +32,6 @@ const OWN: &str = ".node";
 /// Beside it: the log and the process id of a node that is no service.
 const LOG: &str = ".node.log";
 const PID: &str = ".node.pid";
-
-/// How long a node may take to start or to stop, and the pause between two looks at it.
-const PATIENCE: Duration = Duration::from_secs(120);
-const PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct OwnNode<'a> {
     data: PathBuf,
@@ -264,15 +260,13 @@ impl<'a> OwnNode<'a> {
 
     /// Waits for a node that was started, until `failure` says why it has ended.
     fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
-        let over = Instant::now() + PATIENCE;
-        while let Err(silent) = self.run("status", &[], "") {
-            let overdue = || (Instant::now() >= over).then(|| MachineError::DoesNotStart(silent.to_string()));
-            if let Some(why) = failure().or_else(overdue) {
-                return Err(why);
-            }
-            std::thread::sleep(PAUSE);
-        }
-        Ok(())
+        let mut silence = String::new();
+        let outcome = patiently(FOR_NODE, || {
+            let Err(error) = self.run("status", &[], "") else { return Some(Ok(())) };
+            silence = error.to_string();
+            failure().map(Err)
+        });
+        outcome.unwrap_or(Err(MachineError::DoesNotStart(silence)))
     }
 
     fn start_own(&self) -> Result<Child, MachineError> {
@@ -290,14 +284,7 @@ impl<'a> OwnNode<'a> {
         }
         let pid = self.own_process().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
-        let over = Instant::now() + PATIENCE;
-        while runs() {
-            if Instant::now() >= over {
-                return Err(MachineError::DoesNotStop(pid));
-            }
-            std::thread::sleep(PAUSE);
-        }
-        Ok(())
+        patiently(FOR_NODE, || (!runs()).then_some(())).ok_or(MachineError::DoesNotStop(pid))
     }
 
     /// The process that [`OwnNode::start_own`] has made. After a reboot, another may have its number.

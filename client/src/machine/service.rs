@@ -55,18 +55,23 @@ pub(super) fn erase_node(data: &Path) -> Result<(), MachineError> {
     Ok(())
 }
 
-/// This program's bytes, if they are to take the place of the service's `copy`.
-#[allow(dead_code, reason = "systemd's copy also depends on its unit")]
-pub(super) fn update_for(copy: &Path, tell: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, MachineError> {
+/// This program's bytes, if the service's `copy` is missing or has others.
+pub(super) fn replacement(copy: &Path, tell: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, MachineError> {
     let program = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
     match fs::read(copy) {
         Ok(installed) if installed == program => return Ok(None),
-        Ok(_) if is_newer(copy) => {
-            tell(ServiceNotice::KeepsNewer);
-            return Ok(None);
-        }
         Ok(_) => tell(ServiceNotice::Replaces),
         Err(_) => {}
     }
     Ok(Some(program))
+}
+
+/// As [`replacement`], but a newer copy stays.
+#[allow(dead_code, reason = "systemd's newer copy also keeps its unit")]
+pub(super) fn update_for(copy: &Path, tell: &impl Fn(ServiceNotice)) -> Result<Option<Vec<u8>>, MachineError> {
+    if is_newer(copy) {
+        tell(ServiceNotice::KeepsNewer);
+        return Ok(None);
+    }
+    replacement(copy, tell)
 }

@@ -10,7 +10,7 @@ use potluck_proto::durable;
 use super::launchd::{Resident, service_data};
 use crate::machine::error::{MachineError, unwritten};
 use crate::machine::service::{ServiceNotice, erase_node, update_for};
-use crate::machine::waiting::patiently;
+use crate::machine::waiting::{FOR_NODE, patiently};
 
 pub(in crate::machine) const USES_SUDO: bool = false;
 
@@ -64,6 +64,6 @@ pub(crate) fn start(_: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<
 pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
     job().remove()?;
     let has_ended = || (!matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)))).then_some(());
-    patiently(has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
+    patiently(FOR_NODE, has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
     if erase { erase_node(&service_data()) } else { Ok(()) }
 }

@@ -12,7 +12,7 @@ use potluck_proto::durable;
 
 use super::freedesktop::SERVICE_DATA;
 use crate::machine::error::{MachineError, step, unwritten};
-use crate::machine::service::{ServiceNotice, erase_node, is_newer, run};
+use crate::machine::service::{ServiceNotice, erase_node, is_newer, replacement, run};
 
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
@@ -85,7 +85,7 @@ fn raised_buffers() -> String {
         let present = fs::read_to_string(Path::new("/proc/sys").join(key.replace('.', "/"))).ok()?;
         Some(present.trim().parse::<u64>().ok()? > wanted.parse().ok()?)
     };
-    include_str!("../service/sysctl")
+    include_str!("systemd/sysctl")
         .lines()
         .filter(|line| lowers(line) != Some(true))
         .flat_map(|line| [line, "\n"])
@@ -118,27 +118,23 @@ fn open_disk(disk: &Path) -> Result<(), MachineError> {
 
 /// Makes the node's user, folder and unit, and lets it use these further `disks`.
 pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
-    run(Command::new("systemd-sysusers").arg("-"), include_str!("../service/user"))?;
+    run(Command::new("systemd-sysusers").arg("-"), include_str!("systemd/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
     disks.iter().try_for_each(|disk| open_disk(disk))?;
     if is_packaged() {
         // A package that came later takes over.
         remove_ours()?;
     } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
-        let program = fs::read(std::env::current_exe()?).map_err(step("cannot read this program"))?;
         if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM.as_ref()) {
             tell(ServiceNotice::KeepsNewer);
             return Ok(());
         }
-        if !fs::read(PROGRAM).is_ok_and(|installed| installed == program) {
-            if Path::new(PROGRAM).exists() {
-                tell(ServiceNotice::Replaces);
-            }
+        if let Some(program) = replacement(PROGRAM.as_ref(), &tell)? {
             write(PROGRAM, &program, 0o755)?;
             // There is nothing to restart the first time.
             let _ = call("systemctl", &["try-restart", UNIT]);
         }
-        write(OUR_UNIT, [MARK, include_str!("../service/unit")].concat().as_bytes(), 0o644)?;
+        write(OUR_UNIT, [MARK, include_str!("systemd/unit")].concat().as_bytes(), 0o644)?;
         write(OUR_SYSCTL, [MARK, &raised_buffers()].concat().as_bytes(), 0o644)?;
         // A container may not set these. The node then says in its log that its buffers are small.
         let _ = call("sysctl", &["-p", OUR_SYSCTL]);

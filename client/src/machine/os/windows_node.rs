@@ -22,7 +22,7 @@ use super::windows_host;
 use super::windows_logon::{LOGS, service_data};
 use crate::machine::error::{MachineError, at, step, unwritten};
 use crate::machine::service::{ServiceNotice, erase_node, run, update_for};
-use crate::machine::waiting::patiently;
+use crate::machine::waiting::{FOR_NODE, patiently};
 use crate::os::windows::{calls, folder, quoted, system_program};
 
 /// How long the administrator's step may take, and the pause before a failed service starts again.
@@ -86,7 +86,7 @@ pub(crate) fn start(_: u32, anew: bool, _: impl Fn(ServiceNotice)) -> Result<(),
 fn stop() -> Result<(), MachineError> {
     // A service that is starting or stopping refuses the request.
     let ask = || if is_active() { open(ServiceAccess::STOP).and_then(|it| it.stop()).map(drop) } else { Ok(()) };
-    match patiently(|| ask().ok().filter(|()| !is_active())) {
+    match patiently(FOR_NODE, || ask().ok().filter(|()| !is_active())) {
         Some(()) => Ok(()),
         None => Err(ask().map_or_else(step("cannot stop the node's service"), |()| {
             MachineError::Process("the node's service does not stop".into())
