@@ -22,7 +22,7 @@ mod node;
 #[command(after_help = verdict::EXIT_CODES)]
 pub(crate) struct StatusOptions {
     /// Ask the running node with this data folder, and use no vault. Default on a machine without a vault:
-    /// POTLUCK_DATA, or /var/lib/potluck
+    /// POTLUCK_DATA, or the service's folder
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]

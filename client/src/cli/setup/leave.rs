@@ -30,7 +30,7 @@ pub(crate) struct Leave {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// The node's folder (a service has /var/lib/potluck), if 'potluck join' or 'found' did not set it up
+    /// The node's folder (a service on Linux has /var/lib/potluck), if 'potluck join' or 'found' did not set it up
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     #[command(flatten)]
