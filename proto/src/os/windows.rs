@@ -38,8 +38,8 @@ pub const DIRECT: u32 = 0;
 
 pub(crate) const BUFFER_FACTOR: usize = 1;
 
-/// The pauses for a file that is in use, in milliseconds.
-const PAUSES: [u64; 7] = [5, 15, 40, 100, 240, 600, 1000];
+/// The longest pause for a file that is in use, in milliseconds. Many short ones find a gap between other users.
+const LONGEST_PAUSE: u64 = 64;
 
 /// A text as the system's calls take it.
 pub fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
@@ -149,7 +149,7 @@ pub fn is_in_use(error: &io::Error) -> bool {
 
 /// Opens, renames or removes a file. It waits two seconds for a virus scanner, which can also cause a denial.
 pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for pause in PAUSES.map(Duration::from_millis) {
+    for pause in (1..=LONGEST_PAUSE).map(Duration::from_millis) {
         match change() {
             Err(error) if is_in_use(&error) || is_among(&error, &[ERROR_ACCESS_DENIED]) => std::thread::sleep(pause),
             done => return done,
