@@ -192,8 +192,11 @@ impl Life {
                 Ok(())
             }
             Event::Calm => self.calm(rng).await,
-            Event::Leap(time) => {
+            Event::Leap(time) | Event::Standby(time) => {
                 self.until_idle().await?;
+                if matches!(event, Event::Standby(_)) {
+                    self.machines.cluster.running().for_each(|node| node.core().sleep_through(time));
+                }
                 // A packet that arrived afterwards would count as a round trip of a day.
                 self.machines.cluster.network.lose_all();
                 tokio::time::advance(time).await;

@@ -65,6 +65,8 @@ pub enum Event {
     Calm,
     /// Time passes without being simulated, as if all machines were paused. Connections time out, and timers fire.
     Leap(Duration),
+    /// The same, but the machines count no running time, as in a sleep of Windows.
+    Standby(Duration),
 }
 
 /// A machine that joins.
@@ -215,6 +217,13 @@ impl Script {
             let at = if draw.rng.random_bool(0.5) { first } else { draw.rng.random_range(first..draw.steps.len()) };
             draw.idle(5.0, Event::Lock(0));
             draw.steps[at..].rotate_right(1);
+        }
+        if draw.rng.random_bool(0.25) {
+            for step in &mut draw.steps {
+                if matches!(step.event, Event::Leap(DAY)) && draw.rng.random_bool(0.3) {
+                    step.event = Event::Standby(DAY);
+                }
+            }
         }
         Self { seed, slow_repair, steps: draw.steps }
     }
