@@ -332,7 +332,7 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
             let whole_block = at.is_multiple_of(block) && front.len() == BLOCK;
             return Ok(match Seal::decode(front) {
                 Ok(seal) if (seal.store, seal.segment) == (store, segment) => Item::Seal,
-                _ if whole_block && front.iter().all(|byte| *byte == 0) => Item::Zeros,
+                _ if whole_block && front == [0; BLOCK] => Item::Zeros,
                 _ => Item::Damaged(0, error),
             });
         }

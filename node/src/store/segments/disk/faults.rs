@@ -107,9 +107,15 @@ fn no_such_file() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
 }
 
+/// `Vec::resize` writes byte by byte unless it is optimised.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.append(&mut vec![0; len - bytes.len()]);
+}
+
 fn put(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
     if bytes.len() < offset + new.len() {
-        bytes.resize(offset + new.len(), 0);
+        resize(bytes, offset + new.len());
     }
     bytes[offset..offset + new.len()].copy_from_slice(new);
 }
@@ -118,7 +124,7 @@ impl Contents {
     fn keep(&mut self, pending: &Pending) {
         match pending {
             Pending::Write { offset, bytes } => put(&mut self.durable, *offset, bytes),
-            Pending::Len(len) => self.durable.resize(*len, 0),
+            Pending::Len(len) => resize(&mut self.durable, *len),
         }
     }
 }
@@ -560,7 +566,7 @@ impl DiskFile for FaultyFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.with(|_, contents| {
-            contents.live.resize(len as usize, 0);
+            resize(&mut contents.live, len as usize);
             contents.pending.push(Pending::Len(len as usize));
             Ok(())
         })
