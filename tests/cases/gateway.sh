@@ -287,3 +287,27 @@ case_idle_connections_do_not_push_an_upload_out() {
     read -r answer <&$upload
     [[ $answer == *201* ]]
 }
+
+case_the_agent_serves_the_manuals_pages_one_after_the_other() {
+    needs curl rclone
+    vault
+    key all
+    ends 2 potluck serve s3 --tls-name nas
+    potluck agent &
+    eventually test -s keys/.agent/lock
+    potluck serve webdav --listen "$loopback" --agent
+    potluck serve s3 --listen "$loopback" --agent
+    ends 2 potluck serve restic --listen "$loopback" --append-only --agent
+    says 'also serves webdav'
+    gets 405 GET "http://$loopback:4852/"
+    says 'file manager'
+    RCLONE_CONFIG=$here/rclone.conf
+    command rclone config create dav webdav url="http://$loopback:4852" vendor=owncloud user="$id" pass="$secret"
+    command rclone copy f dav:
+    has a 1
+    ends 8 potluck status
+    says 'gateway +webdav at http://.*, s3 at http://'
+    potluck agent stop
+    ends 8 potluck status
+    says 'gateway +DOWN'
+}

@@ -16,6 +16,9 @@ use crate::settings::{self, SetupError, at};
 /// The folder in which the gateway keeps what is no file of the user's.
 pub(crate) const RESERVED: &str = ".potluck-gateway";
 
+/// No Base64 has this length. rclone would take a secret that reads as Base64 for one that it has obscured.
+const SECRET_LEN: usize = 37;
+
 /// Most keys, and most bytes of a key's name and of its folder. A backup searches only small files for secrets.
 const KEYS: usize = 100;
 const NAME_LIMIT: usize = 64;
@@ -111,7 +114,8 @@ impl Keys {
             return refuse(format!("there are {KEYS} keys already: remove one"));
         }
         let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
-        let key = Key { name: name.into(), id, secret: random(20).map_err(at(&self.0))?, rights, folder };
+        let secret = random(20).map_err(at(&self.0))?[..SECRET_LEN].into();
+        let key = Key { name: name.into(), id, secret, rights, folder };
         all.push(key.clone());
         settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }

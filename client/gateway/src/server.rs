@@ -30,7 +30,7 @@ use crate::caller::{Caller, Store};
 use crate::fault::{Fault, Outcome};
 use crate::keys::{Key, Keys, Rights, is_same};
 use crate::metrics::Metrics;
-use crate::settings::{Protocol, Settings, SetupError};
+use crate::settings::{Protocol, Settings, SetupError, url};
 use crate::tls::{self, Certificate};
 use crate::{restic, s3, webdav};
 
@@ -88,8 +88,7 @@ impl Doors {
     /// Each protocol's address, for clients.
     #[must_use]
     pub fn urls(&self) -> Vec<(Protocol, String)> {
-        let url = |door: &Door| format!("http{}://{}", if door.has_tls { "s" } else { "" }, door.address);
-        self.open.iter().map(|(door, _)| (door.protocol, url(door))).collect()
+        self.open.iter().map(|(door, _)| (door.protocol, url(door.has_tls, door.address))).collect()
     }
 }
 
@@ -176,10 +175,11 @@ impl Gateway {
         if protocol == Protocol::S3 && !wants_metrics {
             return Box::pin(self.s3.answer(request, admit)).await;
         }
-        let unknown = || Fault::new(StatusCode::UNAUTHORIZED, "give a key's id and secret: see 'potluck serve key'");
-        let Authorization::<Basic>(shown) = request.headers().typed_get().ok_or_else(unknown)?;
+        let unknown = |why| move || Fault::new(StatusCode::UNAUTHORIZED, format!("{why}: see 'potluck serve key'"));
+        let Authorization::<Basic>(shown) =
+            request.headers().typed_get().ok_or_else(unknown("give a key's id and secret"))?;
         let key = self.keys.find(shown.username())?.filter(|key| is_same(&key.secret, shown.password()));
-        let caller = admit(key.ok_or_else(unknown)?);
+        let caller = admit(key.ok_or_else(unknown("no key has this id and secret"))?);
         match protocol {
             _ if wants_metrics => Ok(self.metrics.text().map_err(Fault::later)?.into_response()),
             Protocol::Restic => Box::pin(restic::answer(caller, request)).await,

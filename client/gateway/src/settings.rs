@@ -22,7 +22,7 @@ pub enum SetupError {
     #[error(transparent)]
     Tls(#[from] potluck_web::FileError),
     /// The address is taken, or not this machine's.
-    #[error("cannot listen on {0} ({1}): name another address with --listen")]
+    #[error("cannot listen on {0} ({1}): if no other gateway runs there, name another address with --listen")]
     Listen(SocketAddr, std::io::Error),
     /// What was asked for is wrong.
     #[error("{0}")]
@@ -100,7 +100,35 @@ impl Settings {
         write(&vault.path().join(FILE), self)
     }
 
-    pub(crate) fn needs_tls(&self, address: SocketAddr) -> bool {
+    /// Adds the protocols that only the `earlier` settings have. Fails if their clients would notice.
+    pub fn keep(&mut self, earlier: &Self) -> Result<(), SetupError> {
+        let mut others = earlier.listen.clone();
+        others.retain(|(other, _)| self.listen.iter().all(|(protocol, _)| protocol != other));
+        let terms = |of: &Self, address| (of.append_only, of.needs_tls(address), of.certificate.clone());
+        if let Some((other, _)) = others.iter().find(|(_, at)| terms(self, *at) != terms(earlier, *at)) {
+            return Err(SetupError::Usage(format!(
+                "the agent also serves {}, with another --append-only or TLS. Nothing was changed: give the same \
+                 flags, name all protocols, or run 'potluck serve stop' first",
+                other.name()
+            )));
+        }
+        self.listen.splice(..0, others);
+        Ok(())
+    }
+
+    /// The address for clients of a protocol that listens there.
+    #[must_use]
+    pub fn url(&self, address: SocketAddr) -> String {
+        url(self.needs_tls(address), address)
+    }
+
+    /// Whether a protocol that listens there speaks TLS.
+    #[must_use]
+    pub fn needs_tls(&self, address: SocketAddr) -> bool {
         self.tls || self.certificate.is_some() || !address.ip().to_canonical().is_loopback()
     }
+}
+
+pub(crate) fn url(has_tls: bool, address: SocketAddr) -> String {
+    format!("http{}://{address}", if has_tls { "s" } else { "" })
 }

@@ -103,6 +103,9 @@ pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request
     if head.status == StatusCode::MULTI_STATUS && !method.as_str().starts_with("PROP") {
         return Err(Fault::new(StatusCode::CONFLICT, "that cannot be done for all files. Nothing was changed"));
     }
+    if head.status == StatusCode::METHOD_NOT_ALLOWED && method == "GET" {
+        return Err(Fault::new(head.status, "this is a WebDAV folder: open its address in a file manager"));
+    }
     let mut plan = view.take_plan();
     if method == "PROPPATCH" && mtime_ns.is_some() && caller.needs(Rights::ReadWrite).is_ok() {
         plan.steps.push(Step::Describe(key, Vec::new()));

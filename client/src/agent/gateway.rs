@@ -34,6 +34,31 @@ impl Presence {
     }
 }
 
+/// What `status` says of the agent's gateway.
+#[derive(serde::Serialize)]
+pub(crate) struct Serving {
+    runs: bool,
+    /// Each protocol with its address.
+    urls: Vec<(&'static str, String)>,
+}
+
+impl Serving {
+    pub(crate) fn of(vault: &VaultFolder) -> Option<Self> {
+        let settings = Settings::read(vault).ok()??;
+        let urls = settings.listen.iter().map(|(protocol, address)| (protocol.name(), settings.url(*address)));
+        Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect() })
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let all = Vec::from_iter(self.urls.iter().map(|(name, url)| format!("{name} at {url}"))).join(", ");
+        if self.runs {
+            all
+        } else {
+            format!("DOWN: {all}. 'potluck serve PROTOCOL --agent' starts it, or says why not")
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Gateway {
     pub(super) wanted: Option<Settings>,

@@ -115,7 +115,8 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         }
         Some(AgentCommand::Stop(_)) => {
             OwnAgent::of(&context.home)?.stop()?;
-            screen.remark("The agent is stopped: no backup starts until 'potluck agent start'.")?;
+            screen
+                .remark("The agent is stopped: no backup starts, and no gateway runs, until 'potluck agent start'.")?;
         }
         Some(AgentCommand::Now(_)) => {
             AgentFolder::of(&context.home).request(&report(context)?.0)?;

@@ -55,7 +55,7 @@ pub(super) struct Serve {
     /// A further name or address by which clients call the gateway, for its own certificate
     #[arg(long, value_name = "NAME", conflicts_with = "tls_cert")]
     tls_name: Vec<String>,
-    /// Have the agent run it from now on, in place of an earlier one
+    /// Have the agent run it from now on, beside the other protocols that it serves
     #[arg(long)]
     agent: bool,
     #[command(flatten)]
@@ -109,6 +109,9 @@ impl Serve {
             [self.tls_cert, self.tls_key].map(|path| path.map(expanded).map(std::path::absolute).transpose());
         (settings.append_only, settings.tls) = (self.append_only, self.tls);
         (settings.certificate, settings.names) = (chain?.zip(key?), self.tls_name);
+        if !settings.names.is_empty() && !settings.listen.iter().any(|(_, at)| settings.needs_tls(*at)) {
+            return Err(Usage("--tls-name needs --tls, or --listen with an address beyond loopback".into()).into());
+        }
         Ok(settings)
     }
 }
@@ -118,10 +121,14 @@ pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Resul
     match args.command.take() {
         Some(ServeCommand::Key(command)) => key::run(context.screen, &Keys::of(&vault), command)?,
         Some(ServeCommand::Stop(_)) => {
+            let had_none = matches!(Settings::read(&vault), Ok(None));
             recall(&vault).await?;
-            context.screen.remark("The agent runs no gateway now.")?;
+            context.screen.remark(match had_none {
+                true => "The agent had no gateway. One that runs in a terminal ends with Ctrl-C.",
+                false => "The agent's gateway has ended.",
+            })?;
         }
-        None if args.agent => hand_over(context, &vault, &args.settings()?).await?,
+        None if args.agent => hand_over(context, &vault, args.settings()?).await?,
         None => serve(context, &args.settings()?, || Ok(())).await?,
     }
     Ok(ExitCode::Success)
@@ -186,7 +193,7 @@ async fn recall(vault: &VaultFolder) -> anyhow::Result<()> {
     until(vault, false).await.context("the agent's gateway does not end: 'potluck agent stop' ends both")
 }
 
-async fn hand_over(context: &Context<'_>, vault: &VaultFolder, settings: &Settings) -> anyhow::Result<()> {
+async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Settings) -> anyhow::Result<()> {
     let refuse = |why: &str| Err(Usage(format!("{why}. Nothing was changed")).into());
     if vault.needs_passphrase()? == Some(true) {
         return refuse("the agent keeps no passphrase: see 'potluck vault lock', or serve without --agent");
@@ -198,10 +205,14 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, settings: &Settin
         return refuse("the agent's gateway has no speed limit: set one in the program that calls it");
     }
     let before = Settings::read(vault).unwrap_or_default().unwrap_or_default();
+    settings.keep(&before)?;
     recall(vault).await?;
-    let tried = Doors::open(vault, settings, &potluck_proto::os::host_name().to_string_lossy()).await;
+    let tried = Doors::open(vault, &settings, &potluck_proto::os::host_name().to_string_lossy()).await;
     let tried = tried.map(|doors| (doors.urls(), doors.certificate));
-    if tried.is_ok() { settings } else { &before }.write(vault)?;
+    if tried.is_ok() { &settings } else { &before }.write(vault)?;
+    if tried.is_err() && !before.listen.is_empty() {
+        context.screen.note("the agent's gateway starts again as it was");
+    }
     let (urls, own) = tried?;
     open::start(context)?;
     until(vault, true)

@@ -16,6 +16,7 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
+use crate::agent::gateway::Serving;
 use crate::agent::report::Report;
 use crate::machine::scheduled;
 use crate::session::{Session, VaultFolder};
@@ -43,6 +44,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     if screen.json {
         let mut object = json!(status);
         object["agent"] = json!(agent.as_ref().map(Report::object));
+        object["gateway"] = json!(status.vault.as_ref().and_then(Serving::of));
         object["error"] = json!(error);
         screen.object(&object)?;
     } else {
@@ -108,6 +110,9 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
             agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
         table.fact("agent", agent.text() + &last.unwrap_or_default());
         agent.undelivered().iter().for_each(|why| table.fact("", format!("a notice is not delivered yet by {why}")));
+    }
+    if let Some(serving) = status.vault.as_ref().and_then(Serving::of) {
+        table.fact("gateway", serving.text());
     }
     add_concerns(status, &mut table);
     if let Some(reports) = &status.reports {

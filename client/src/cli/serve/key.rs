@@ -65,6 +65,9 @@ pub(super) fn run(screen: &Screen, keys: &Keys, command: KeyCommand) -> anyhow::
                 screen.line(format!("id      {}\nsecret  {}", key.id, key.secret))?
             }
             screen.note("these are the user name and the password, or S3's two keys. The secret is shown only now");
+            if !key.folder.is_empty() {
+                screen.note(format!("it sees only /{} inside the vault", human::name(key.folder.as_bytes())));
+            }
         }
         KeyCommand::List(_) if screen.json => keys.list()?.iter().try_for_each(|key| screen.object(&object(key)))?,
         KeyCommand::List(_) => {
