@@ -301,7 +301,7 @@ case_the_agent_serves_the_manuals_pages_one_after_the_other() {
     says 'also serves webdav'
     gets 405 GET "http://$loopback:4852/"
     says 'file manager'
-    RCLONE_CONFIG=$here/rclone.conf
+    export RCLONE_CONFIG=$here/rclone.conf
     command rclone config create dav webdav url="http://$loopback:4852" vendor=owncloud user="$id" pass="$secret"
     command rclone copy f dav:
     has a 1
