@@ -54,7 +54,7 @@ impl Serving {
         if self.runs {
             all
         } else {
-            format!("DOWN: {all}. 'potluck serve PROTOCOL --agent' starts it, or says why not")
+            format!("DOWN: {all}. Repeat its 'potluck serve' with all its flags: that starts it, or says why not")
         }
     }
 }
