@@ -86,7 +86,7 @@ case_s3cmd() {
     # It tries again for 45 seconds.
     refused() {
         store >"$here.said" 2>&1 &
-        eventually says QuotaExceeded
+        eventually says QuotaExceeded || { cat "$here.said"; false; }
     }
     round_trips
 }

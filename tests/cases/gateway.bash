@@ -44,5 +44,4 @@ gets() { same "$(curl --include --output "$here.said" --write-out '%{http_code}'
 signed() { gets "$@" --aws-sigv4 aws:amz:us-east-1:s3 --header "x-amz-content-sha256: ${payload:-UNSIGNED-PAYLOAD}"; }
 metrics() { curl --fail "$s3/.potluck-gateway/metrics"; }
 
-quota() { potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" "$1"; }
 fill_quota() { quota "$(potluck stats --json | grep -oP '"(node|leftover)_bytes":\K\d+' | awk '{ n += $1 } END { print n }')B"; }

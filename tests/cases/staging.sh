@@ -125,8 +125,6 @@ case_a_removed_open_file_must_fit_on_the_local_disk() {
     eventually dd if=/dev/urandom of=m/b bs=1M count=10
 }
 
-quota() { potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" "$1"; }
-
 # mebibytes size|avail: what `df` tells of the mount.
 mebibytes() { df -BM --output="$1" m | tail -n 1 | tr -dc 0-9; }
 

@@ -12,7 +12,7 @@ half_needed() {
 case_a_vault_just_below_its_quota_is_pruned() {
     vault
     half_needed 160
-    potluck node quota --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" 170MiB
+    quota 170MiB
     ends 0 potluck prune
     says 'next prune'
     potluck check --read-data
