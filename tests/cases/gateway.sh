@@ -307,7 +307,15 @@ case_the_agent_serves_the_manuals_pages_one_after_the_other() {
     has a 1
     ends 8 potluck status
     says 'gateway +webdav at http://.*, s3 at http://'
+    potluck serve webdav s3 --listen "$loopback" --append-only --agent
+    ends 2 potluck serve webdav s3 --listen "$loopback" --agent
+    says 'serves with --append-only'
     potluck agent stop
     ends 8 potluck status
     says 'gateway +DOWN'
+    truncate -s 20 keys/default/gateway.json
+    ends 8 potluck status
+    says 'gateway +cannot start again'
+    ends 1 potluck serve s3 --listen "$loopback" --agent
+    says 'is damaged'
 }

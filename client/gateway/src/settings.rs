@@ -100,8 +100,16 @@ impl Settings {
         write(&vault.path().join(FILE), self)
     }
 
-    /// Adds the protocols that only the `earlier` settings have. Fails if their clients would notice.
+    /// Adds the protocols that only the `earlier` settings have. Fails if their clients would notice, or if keys
+    /// would gain the right to remove files.
     pub fn keep(&mut self, earlier: &Self) -> Result<(), SetupError> {
+        if earlier.append_only && !self.append_only {
+            return Err(SetupError::Usage(
+                "the agent serves with --append-only. Nothing was changed: give that flag again, or lift it with \
+                 'potluck serve stop'"
+                    .into(),
+            ));
+        }
         let mut others = earlier.listen.clone();
         others.retain(|(other, _)| self.listen.iter().all(|(protocol, _)| protocol != other));
         let terms = |of: &Self, address| (of.append_only, of.needs_tls(address), of.certificate.clone());

@@ -40,18 +40,25 @@ pub(crate) struct Serving {
     runs: bool,
     /// Each protocol with its address.
     urls: Vec<(&'static str, String)>,
+    /// Why its settings cannot be read.
+    error: Option<String>,
 }
 
 impl Serving {
     pub(crate) fn of(vault: &VaultFolder) -> Option<Self> {
-        let settings = Settings::read(vault).ok()??;
+        let (settings, error) = match Settings::read(vault) {
+            Ok(settings) => (settings?, None),
+            Err(error) => (Settings::default(), Some(error.to_string())),
+        };
         let urls = settings.listen.iter().map(|(protocol, address)| (protocol.name(), settings.url(*address)));
-        Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect() })
+        Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect(), error })
     }
 
     pub(crate) fn text(&self) -> String {
         let all = Vec::from_iter(self.urls.iter().map(|(name, url)| format!("{name} at {url}"))).join(", ");
-        if self.runs {
+        if let Some(error) = &self.error {
+            format!("cannot start again: {error}")
+        } else if self.runs {
             all
         } else {
             format!("DOWN: {all}. Repeat its 'potluck serve' with all its flags: that starts it, or says why not")

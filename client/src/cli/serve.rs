@@ -204,7 +204,7 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Set
     if context.options.limit_upload.or(context.options.limit_download).is_some() {
         return refuse("the agent's gateway has no speed limit: set one in the program that calls it");
     }
-    let before = Settings::read(vault).unwrap_or_default().unwrap_or_default();
+    let before = Settings::read(vault)?.unwrap_or_default();
     settings.keep(&before)?;
     recall(vault).await?;
     let tried = Doors::open(vault, &settings, &potluck_proto::os::host_name().to_string_lossy()).await;

@@ -88,7 +88,7 @@ impl S3 for Operations {
     async fn create_bucket(&self, request: S3Request<dto::CreateBucketInput>) -> Answer<dto::CreateBucketOutput> {
         let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
         if input.bucket.contains(".-") || input.bucket.contains("-.") {
-            return Err(S3ErrorCode::InvalidBucketName.into());
+            return Err(Fault::s3(S3ErrorCode::InvalidBucketName, "a dot cannot stand beside a hyphen").into());
         }
         if input.object_lock_enabled_for_bucket == Some(true) {
             return Err(Fault::unsupported("object locks").into());
@@ -412,7 +412,9 @@ impl S3 for Operations {
         let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
             None => 0..seen.size,
             Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < seen.size => first..last + 1,
-            Some(Ok(dto::Range::Int { last: Some(_), .. })) => return Err(S3ErrorCode::InvalidRange.into()),
+            Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
+                return Err(Fault::s3(S3ErrorCode::InvalidRange, "the range ends beyond the source").into());
+            }
             Some(_) => {
                 return Err(Fault::s3(S3ErrorCode::InvalidArgument, "write the range as bytes=FIRST-LAST").into());
             }
