@@ -53,8 +53,12 @@ pub(super) enum What {
         keep: usize,
     },
     Choose(Option<Scheme>),
-    Edit(bytes::Bytes),
+    Edit {
+        name: String,
+        bytes: bytes::Bytes,
+    },
     Flush,
+    Revoke(Role),
     /// It changes nothing that is owed.
     Other,
 }
@@ -174,8 +178,9 @@ impl Life {
             }
             (Act::Revoke(role), _) if self.members[member].devices.contains_key(&role) => {
                 self.members[member].revoked.insert(role);
+                self.members[member].half_revoked.insert(role);
                 line(
-                    What::Other,
+                    What::Revoke(role),
                     &format!("device revoke {role:?}-{member} --words {}", text(&self.members[member].sheet)),
                 )
             }
@@ -186,7 +191,7 @@ impl Life {
             }
             (Act::Edit, file) => {
                 let name = file.filter(|_| rng.random_bool(0.7)).map_or(fresh_name, |(_, name)| name);
-                line(What::Edit(self.fresh_bytes(member, rng)), &name)
+                line(What::Edit { name: name.clone(), bytes: self.fresh_bytes(member, rng) }, &name)
             }
             (Act::Flush, _) => line(What::Flush, ""),
             (Act::CloseLid, _) => {
@@ -253,7 +258,7 @@ impl Life {
         if mounted.borrow().is_none() {
             member.mount.sockets.replace(sockets).iter().for_each(|sockets| sockets.close());
         }
-        let appended = if let What::Edit(bytes) = &deed.what { Some(bytes.clone()) } else { None };
+        let appended = if let What::Edit { bytes, .. } = &deed.what { Some(bytes.clone()) } else { None };
         let work = async move {
             let running = mounted.borrow().clone();
             let volume = match running {
@@ -303,11 +308,17 @@ impl Life {
             }
             What::Forget { keep } => self.forgotten(deed.member, *keep, exit),
             What::Choose(scheme) if exit.code == 0 => member.scheme = (*scheme, None),
-            What::Edit(bytes) => {
+            What::Edit { name, bytes } => {
                 if let Some(former) = field(exit, "former").as_u64() {
+                    // A mount that has not seen the file yet makes another. Its upload turns the first into a
+                    // conflict copy.
+                    for unseen in member.files.iter_mut().filter(|file| !file.versions.contains(&former)) {
+                        unseen.name.take_if(|known| known == name);
+                    }
                     self.staged(deed.member, former, bytes);
                 }
             }
+            What::Revoke(role) if exit.code == 0 => _ = member.half_revoked.remove(role),
             What::Flush if exit.code == 0 => self.uploaded(deed.member),
             _ => {}
         }

@@ -140,6 +140,7 @@ impl Life {
         }
         self.heal(rng).await?;
         for member in 0..self.members.len() {
+            self.finish_revoking(member).await?;
             if self.oracle.vaults[member].is_scarred {
                 self.accept_loss(member).await?;
             }
@@ -166,6 +167,17 @@ impl Life {
 
             self.until(Instant::now() + 2 * CALM).await?;
         }
+    }
+
+    /// Check 5: a revocation that has stopped halfway blocks all writing, and repeating it ends that.
+    async fn finish_revoking(&mut self, member: usize) -> anyhow::Result<()> {
+        let (owner, sheet) = (self.members[member].devices[&Role::Owner].clone(), text(&self.members[member].sheet));
+        for role in std::mem::take(&mut self.members[member].half_revoked) {
+            let exit =
+                self.run(&owner, &["device", "revoke", &format!("{role:?}-{member}"), "--words", &sheet]).await?;
+            self.must_work(member, "device revoke", &exit);
+        }
+        Ok(())
     }
 
     /// Check 5: an owner who does what the messages say can prune and back up again.

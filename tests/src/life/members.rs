@@ -39,6 +39,8 @@ pub(super) struct Member {
     pub(super) devices: BTreeMap<Role, Device>,
     /// Devices that were, or may have been, shut out.
     pub(super) revoked: BTreeSet<Role>,
+    /// Those of them whose revocation was not acknowledged.
+    pub(super) half_revoked: BTreeSet<Role>,
     pub(super) sheet: PathBuf,
     /// When the nightly backup was set up, or last began.
     pub(super) last_night: Instant,
@@ -114,6 +116,7 @@ impl Life {
         self.members.push(Member {
             devices: BTreeMap::from([(Role::Owner, owner), (Role::Nightly, nightly)]),
             revoked: BTreeSet::new(),
+            half_revoked: BTreeSet::new(),
             sheet,
             last_night: Instant::now(),
             folders: BTreeMap::new(),
