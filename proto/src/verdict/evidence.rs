@@ -142,12 +142,18 @@ impl Evidence {
         let was_dropped = |node: &NodeId| matches!(table.standing(node), Some(Standing::Lost | Standing::Evicted));
         // Until the rolls are called again, a silent keeper may be the last holder of what went with dropped nodes.
         let is_stale = heard.values().flat_map(|it| &it.roll_call).any(|call| call.covers_all && lacks_keeper(call));
-        let dropped = nodes.iter().map(|(node, _)| node).filter(|node| is_stale && was_dropped(node));
-        let gone = Vec::from_iter(dropped.chain(&absent).copied().collect::<BTreeSet<_>>());
+        let and_dropped = |some: &[NodeId], they_count: bool| {
+            let dropped = nodes.iter().map(|(node, _)| node).filter(|node| they_count && was_dropped(node));
+            Vec::from_iter(dropped.chain(some).copied().collect::<BTreeSet<_>>())
+        };
+        let gone = and_dropped(&absent, is_stale);
+        // So may a node that has just started, and has no count yet.
+        let is_starting = |node| heard.get(node).is_some_and(|status| status.uptime_ms < SETTLING_MS);
+        let uncounted = and_dropped(&no_witnesses, no_witnesses.iter().any(is_starting));
         if is_blind || (table.vaults().next().is_some() && (sum.shards == 0 || (!is_vouched && may_hide(&gone)))) {
             (found.understated, found.hiding) = (true, absent);
         }
-        found.counting |= found.alarmed || (sum.shards > 0 && (found.spare.is_none() || may_hide(&no_witnesses)));
+        found.counting |= found.alarmed || (sum.shards > 0 && (found.spare.is_none() || may_hide(&uncounted)));
         let vaults: BTreeSet<u32> = table.vaults().map(|cert| mark(&cert.vault().0)).collect();
         found.emptied = sum.shards == 0 && !vaults.is_empty() && nodes.iter().any(|(node, _)| was_dropped(node));
         for amount in found.unreadable.iter_mut().chain([&mut found.weakest]) {

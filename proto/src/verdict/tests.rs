@@ -108,6 +108,20 @@ fn a_cluster_of_one_has_no_other_member_to_blame() {
 }
 
 #[test]
+fn a_starting_node_may_be_the_last_holder_of_what_went_with_dropped_ones() {
+    let mut world = EIGHT.with(&[vec![0, 1], vec![2, 7]], &[7], &[7]);
+    let cluster = SecretKey::from_seed(&[0; 32]);
+    world.table.add_statement(Statement::issue(&cluster, EIGHT.ids[7], crate::member::Verdict::Evicted, 0));
+    assert_eq!(world.overview().verdict.may_fail, Some(0));
+    let started = world.change([2], |status| status.uptime_ms = 6000);
+    let alone = started.clone().change([2], |status| margin(status).reached = 1);
+    let unfinished = started.change([2], |status| *margin(status) = Margin { partial: true, ..Margin::default() });
+    for world in [alone, unfinished] {
+        assert!(world.overview().verdict.counting, "{}", world.said());
+    }
+}
+
+#[test]
 fn each_situation_has_its_sentence() {
     let short = |reason: Reason| {
         move |status: &mut StatusReply| {
