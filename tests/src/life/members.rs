@@ -99,6 +99,9 @@ impl Life {
         let owner = self.new_device(format!("desk-{member}"))?;
         let sheet = self.machines.cluster.new_folder()?.join("sheet.txt");
         let made = self.run(&owner, &["vault", "create", &token, "--no-passphrase", "--sheet", &text(&sheet)]).await?;
+        if made.err.contains("disks are full") && self.machines.all.iter().any(|it| it.is_full && it.exists()) {
+            return Ok(());
+        }
         ensure!(made.code == 0, "no vault: {}", made.err);
 
         let vault = Home::at(owner.home.clone()).vault("default")?;
