@@ -480,8 +480,9 @@ impl Operator {
             Err(CallError::Refused(error)) => bail!("{}", error.message),
             Err(error) => {
                 bail!(
-                    "the node does not answer ({}): is it running? Start it with 'potluck node run'. A node that has just \
-                     started reads its store first, and shows the progress in its log and on its HTTP page",
+                    "the node does not answer ({}): is it running? Start it with 'potluck node run', or with \
+                     'potluck join' if that set it up. A node that has just started reads its store first, and shows \
+                     the progress in its log and on its HTTP page",
                     why(&error)
                 )
             }
