@@ -51,11 +51,12 @@ pub(super) fn readings(
                 only_folders: pattern.ends_with('/'),
                 is_unlikely: number > 0 && has_word_in_brackets(text),
             };
+            let any_case = any_case || names::IGNORES_CASE;
             let glob = |glob: &String| {
-                GlobBuilder::new(glob)
+                GlobBuilder::new(&if any_case { in_both_cases(glob) } else { glob.clone() })
                     .literal_separator(true)
                     .backslash_escape(true)
-                    .case_insensitive(any_case || names::IGNORES_CASE)
+                    .case_insensitive(any_case)
                     .build()
             };
             match anchored(path.unwrap_or(pattern), folders).iter().map(glob).collect() {
@@ -65,6 +66,22 @@ pub(super) fn readings(
         }
     }
     refusal.filter(|_| all.is_empty()).map_or(Ok(all), Err)
+}
+
+/// Turns `ä` into `{ä,Ä}`, except in brackets. A glob matches bytes, and knows only the cases of ASCII.
+fn in_both_cases(glob: &str) -> String {
+    let (mut both, mut is_escaped, mut in_brackets) = (String::new(), false, false);
+    for letter in glob.chars() {
+        match letter {
+            _ if letter.is_ascii() || is_escaped || in_brackets => both.push(letter),
+            _ if letter.is_lowercase() => both += &format!("{{{letter},{}}}", letter.to_uppercase()),
+            _ if letter.is_uppercase() => both += &format!("{{{letter},{}}}", letter.to_lowercase()),
+            _ => both.push(letter),
+        }
+        in_brackets = if in_brackets { letter != ']' } else { letter == '[' && !is_escaped };
+        is_escaped = letter == '\\' && !is_escaped && !in_brackets;
+    }
+    both
 }
 
 /// On Windows a pattern may begin with a drive, and each backslash separates.
