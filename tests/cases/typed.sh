@@ -245,3 +245,11 @@ case_an_empty_host_counts_as_not_given() {
     ends 0 potluck forget --keep-last 1 --host ''
     same "$(potluck snapshots --json | wc -l)" 1
 }
+
+case_names_beyond_ascii_are_found_in_any_case_and_removed_in_any_form() {
+    vault
+    potluck put f/a 'Ärger [ö].jpg'
+    for pattern in 'ärger*' '{ärger,x}*' '*[Ö].JPG'; do potluck find -i "$pattern" | grep Ärger; done
+    potluck rm $'A\xcc\x88rger [ö].jpg'
+    ends 3 potluck cat 'Ärger [ö].jpg'
+}

@@ -26,6 +26,10 @@ pub(crate) const CACHES: [&str; 6] =
 const STACK: usize = 16 << 20;
 
 pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
+    if std::env::args_os().any(|argument| has_swallowed_its_quote(&argument.to_string_lossy())) {
+        eprintln!(r#"potluck: Windows misreads \" at a path's end. Nothing was done: drop that backslash"#);
+        return crate::ExitCode::Usage.number().into();
+    }
     // A node in the background would keep the caller's pipes open for ever.
     [io::stdin().as_handle(), io::stdout().as_handle(), io::stderr().as_handle()]
         .into_iter()
@@ -34,6 +38,11 @@ pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
         Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         Err(_) => main(),
     }
+}
+
+/// `"C:\My Photos\"` arrives with its closing quote, and with the arguments after it.
+fn has_swallowed_its_quote(argument: &str) -> bool {
+    argument.split_once('"').is_some_and(|(path, rest)| path.contains('\\') && !rest.contains('"'))
 }
 
 /// A process in the background has a console too, at which nobody could answer.

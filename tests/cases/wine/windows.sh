@@ -152,6 +152,25 @@ case_a_backup_from_windows_restores_on_both() {
     diff -r {c,c/back/C}/Photos
 }
 
+case_paths_are_taken_as_windows_users_type_them() {
+    shared_vault
+    echo cat >c/Photos/Ärger.jpg
+    win backup Photos
+    win put -r Photos 'docs\pics'
+    mv c/{Photos,Other}
+    win backup Other
+    win restore latest 'c:\photos\ärger.JPG' --flat --target back
+    diff -r c/{Other,back}
+    same "$(win cat --snapshot latest 'C:\Photos\Ärger.jpg')" cat
+    shows Photos/Ärger win find 'ärger*'
+    win mv 'Docs\pics' 'docs\old'
+    same "$(potluck cat docs/old/Ärger.jpg)" cat
+    win rm -r 'docs\OLD'
+    ends 3 potluck ls docs/old
+    ends 2 win restore latest --target 'C:\My Out"'
+    says 'drop that backslash'
+}
+
 case_no_name_from_linux_leaves_the_target_or_replaces_another() {
     local name
     shared_vault

@@ -46,6 +46,15 @@ pub fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
+/// The form that all of this system's spellings of a name share.
+pub(crate) fn folded(name: &[u8]) -> Cow<'_, [u8]> {
+    let name = composed(name);
+    match str::from_utf8(&name) {
+        Ok(text) if names::IGNORES_CASE => text.to_lowercase().into_bytes().into(),
+        _ => name,
+    }
+}
+
 /// `folder/name`. Adds a slash only if one is needed between them.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     let slash: &[u8] = if folder.is_empty() || folder.ends_with(b"/") || name.is_empty() { b"" } else { b"/" };

@@ -7,15 +7,17 @@ use bytes::Bytes;
 
 use crate::archive::paths;
 use crate::human;
-use crate::os::NameBytes;
+use crate::os::{NameBytes, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 use crate::vault::path;
 
-/// Looks up a path in either Unicode form. A missing path is an error.
+/// Looks up a path as it is typed, and then in this system's other spellings. A missing path is an error.
 pub async fn find(reader: &Reader, path: &OsStr) -> Result<(Bytes, Entry), SessionError> {
     let found = match reader.lookup(path.as_bytes()).await? {
-        None if !path.is_ascii() => reader.lookup(spelled(reader, path.as_bytes()).await?).await?,
+        None if has_spellings(path.as_bytes()) => {
+            reader.lookup(spelled(reader, &names::stored(path.as_ref())).await?).await?
+        }
         found => found,
     };
     found.ok_or_else(|| SessionError::NotFound(human::key(path.as_bytes())))
@@ -40,17 +42,22 @@ pub async fn link_target(reader: &Reader, entry: &Entry) -> Result<Option<Bytes>
     })
 }
 
-/// Respells each name as the vault has it: `ü` is one character on Linux and two on macOS.
+/// `ü` is one character on Linux and two on macOS, and Windows ignores case.
+fn has_spellings(name: &[u8]) -> bool {
+    names::IGNORES_CASE || !name.is_ascii()
+}
+
+/// Respells each name as the vault has it.
 async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError> {
     let mut path = Vec::new();
     for name in typed.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
         let mut listing = reader.list(&path)?;
         path = paths::join(&path, name);
-        if name.is_ascii() || reader.lookup(&path).await?.is_some() {
+        if !has_spellings(name) || reader.lookup(&path).await?.is_some() {
             continue;
         }
         while let Some(listed) = listing.next().await? {
-            if paths::composed(path::name(&listed.key)) == paths::composed(name) {
+            if paths::folded(path::name(&listed.key)) == paths::folded(name) {
                 path = listed.key.to_vec();
                 break;
             }

@@ -8,7 +8,7 @@ use potluck_proto::text;
 
 use super::tags::each_tag;
 use super::{Notice, Observer, TaskError};
-use crate::archive::paths::{absolute, as_stored, composed};
+use crate::archive::paths::{absolute, as_stored, composed, folded};
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{ListedSnapshot, Session, latest};
@@ -82,7 +82,12 @@ fn called(all: &[ListedSnapshot], wanted: &str, names: fn(&Snapshot) -> Vec<&str
 
 /// Whether `path` is inside one of the snapshot's paths.
 fn covers(snapshot: &Snapshot, path: &Path) -> bool {
-    snapshot.paths.iter().any(|own| Path::new("/").join(path).starts_with(Path::new("/").join(OsStr::from_bytes(own))))
+    snapshot.paths.iter().any(|own| is_within(path.as_os_str().as_bytes(), own))
+}
+
+fn is_within(path: &[u8], folder: &[u8]) -> bool {
+    let [path, folder] = [path, folder].map(|it| Path::new("/").join(OsStr::from_bytes(&folded(it))));
+    path.starts_with(folder)
 }
 
 /// What a typed path may mean: a path from the root, or one from the working folder.
@@ -95,8 +100,7 @@ fn forms(path: &OsString) -> [PathBuf; 2] {
 pub fn keep_those_of(kept: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> = paths.iter().map(forms).collect();
     let has = |snapshot: &Snapshot, path: &Path| {
-        covers(snapshot, path)
-            || snapshot.paths.iter().any(|own| Path::new("/").join(OsStr::from_bytes(own)).starts_with(path))
+        covers(snapshot, path) || snapshot.paths.iter().any(|own| is_within(own, path.as_os_str().as_bytes()))
     };
     let has_all = |kept: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
     if name == "latest" && kept.iter().any(has_all) {

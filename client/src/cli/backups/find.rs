@@ -42,7 +42,7 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     let state = context.state(&session, false).await?;
     let (found, unlisted) = task::find(&session, &state, &mut patterns, &find.filter.filter(), context.screen).await?;
     tell(context, &found)?;
-    if found.is_empty() && !find.ignore_case {
+    if found.is_empty() && !find.ignore_case && !crate::os::names::IGNORES_CASE {
         context.screen.remark("capitals count too: with -i, '*.jpg' also finds CAT.JPG")?;
     }
     if !found.is_empty() {

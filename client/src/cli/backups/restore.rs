@@ -118,6 +118,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     if args.flat {
         above = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
     }
+    let is_shortened = args.flat || !above.is_empty();
     let stats = restore.below(above, &selection, &target).await.map_err(explain)?;
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
@@ -155,7 +156,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             false => {
                 let pace = human::pace(stats.bytes, begun.elapsed());
                 let (size, target) = (human::size(stats.bytes), human::path(&target));
-                let how = if args.flat { "into" } else { "with their whole paths below" };
+                let how = if is_shortened { "into" } else { "with their whole paths below" };
                 format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
             }
         })?;

@@ -8,7 +8,7 @@ use crate::archive::paths::join;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
-use crate::os::NameBytes;
+use crate::os::{NameBytes, names};
 use crate::session::{Reader, Session, SessionError, Writer};
 use crate::tasks::lookup::find;
 use crate::vault::entry::Kind;
@@ -59,7 +59,7 @@ pub(crate) struct Rm {
 
 /// The destination of `key`.
 async fn place(reader: &Reader, key: &[u8], to: &OsStr) -> Result<Vec<u8>, SessionError> {
-    let to = to.as_bytes();
+    let to = &*names::slashed(to.as_ref());
     let folder = to.is_empty() || to.ends_with(b"/") || {
         matches!(reader.lookup(to).await?, Some((there, _)) if there.is_empty() || there.ends_with(b"/"))
     };
@@ -128,7 +128,7 @@ pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode
                 let path = human::name(path.as_bytes());
                 return Err(Usage(format!("{path} is a folder: add -r to remove it with its contents")).into());
             }
-            Ok(_) => entries += writer.remove(path.as_bytes(), rm.recursive).await?,
+            Ok((key, _)) => entries += writer.remove(&key, rm.recursive).await?,
         }
     }
     end(context, session, writer, "removed", entries).await

@@ -18,7 +18,7 @@ use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
-use crate::os::NameBytes;
+use crate::os::{NameBytes, names};
 use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
 use crate::vault::path;
 use crate::{ExitCode, human};
@@ -102,7 +102,7 @@ pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitC
 
 /// Pairs each source with its key in the vault.
 async fn inputs<'a>(put: &'a Put, reader: &Reader, stdin: OpenStream<'a>) -> anyhow::Result<Vec<(Input<'a>, Bytes)>> {
-    let target = put.target().as_bytes();
+    let target = &*names::slashed(put.target().as_ref());
     let is_folder = match reader.lookup(target).await? {
         Some((key, _)) => key.is_empty() || key.ends_with(b"/"),
         None => false,

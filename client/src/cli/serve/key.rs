@@ -56,6 +56,7 @@ pub(super) fn run(screen: &Screen, keys: &Keys, command: KeyCommand) -> anyhow::
     match command {
         KeyCommand::Add { name, read_only, append_only, folder, .. } => {
             let rights = if append_only { Rights::AppendOnly } else { Rights::ReadWrite };
+            let folder = folder.replace(std::path::MAIN_SEPARATOR, "/");
             let key = keys.add(&name, if read_only { Rights::ReadOnly } else { rights }, &folder)?;
             let mut object = object(&key);
             object["secret"] = json!(key.secret);

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Whether names that differ in case are usually the same.
-pub(crate) const IGNORES_CASE: bool = false;
+pub const IGNORES_CASE: bool = false;
 
 pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     OsStr::from_bytes(bytes).into()

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf, Prefix};
 
 use crate::os::windows_names::{safe, wide};
 
-pub(crate) const IGNORES_CASE: bool = true;
+pub const IGNORES_CASE: bool = true;
 
 pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     str::from_utf8(bytes).map_or_else(|_| OsString::from_wide(&wide(bytes)).into(), |text| OsStr::new(text).into())
