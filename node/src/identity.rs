@@ -11,11 +11,11 @@ use potluck_proto::cert::MemberCert;
 use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
+use potluck_proto::node_folder::{CLUSTER_KEY, NAMES};
 
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 const NODE_KEY: &str = "node.key";
-const CLUSTER_KEY: &str = "cluster.key";
 
 /// An empty file that takes the place of the cluster's key once that is on paper alone.
 const KEY_LOCKED: &str = "cluster.locked";
@@ -24,14 +24,6 @@ const LOCK: &str = "lock";
 
 /// The file with a recent copy of the member table. It locates peers if the log is lost.
 pub(crate) const TABLE: &str = "table";
-
-/// All that a node makes in its folder, but for the cluster's key. The certificate makes it a node, so it comes last.
-#[rustfmt::skip]
-const FILES: [&str; 22] = [
-    "store", TABLE, "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
-    "endings", "activity", "scrub", "rolls", "attendance", "shares", "history", "node.toml", NODE_KEY, MEMBER_CERT,
-    LOCK, KEY_LOCKED,
-];
 
 /// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +157,7 @@ pub fn erase(folder: &Path) -> Result<(), IdentityError> {
     let _lock = lock(folder)?;
     let store = folder.join(STORE_FOLDER);
     shelves::erase(&store).map_err(|source| IdentityError::Io { path: store, source })?;
-    for path in FILES.map(|name| folder.join(name)) {
+    for path in NAMES.iter().map(|name| folder.join(name)) {
         match fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(IdentityError::Io { path, source }),
             _ => {}

@@ -22,6 +22,7 @@ pub mod key;
 pub mod mandate;
 pub mod member;
 pub mod name;
+pub mod node_folder;
 pub mod notice;
 pub mod os;
 pub mod planner;

@@ -170,7 +170,9 @@ case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
     head -c 300k /dev/urandom >ann/Photos/film
     ends 0 night
     never_says recode
+    echo {} >dan/keys/.node/watches.json
     ends 0 as dan potluck leave --yes
+    test ! -e dan/keys/.node
     # Data of 2+2 needs the third machine, until it is stored again and lies in the trash.
     ends 5 as cat potluck leave --yes
     ends 0 night

@@ -104,14 +104,16 @@ case_old_keys_do_not_take_the_place_of_new_ones() {
 case_a_node_keeps_its_own_files_and_others_come_back_beside_them() {
     vault 2
     for node in node1 node2; do cp -r f $node/photos; done
+    echo 1 >node1/pause
     potluck backup node1 node2
-    rm -r node{1,2}/photos
+    rm -r node{1,2}/photos node1/pause
     echo '# newer' | tee -a node{1,2}/node.toml
     potluck restore latest "$here"/node{1,2} --target /
     for node in node1 node2; do
         grep '# newer' $node/node.toml
         cmp f/a $node/photos/a
     done
+    test ! -e node1/pause
 }
 
 case_include_brings_empty_folders_and_says_when_nothing_fits() {

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use potluck_proto::node_folder::{CLUSTER_KEY, NAMES};
 use potluck_proto::text;
 
 use super::RestoreOptions;
@@ -34,10 +35,6 @@ const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
 
 /// The same for a node that has joined, and for one that has run.
 const NODE_MARKS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
-
-/// The names that a node owns (node/FORMAT.md). Its folder may be a whole disk that holds the user's files too.
-const NODE_NAMES: &str = "capacity cluster.key endings invites listening lock member.cert node.key node.toml peers \
-     reserves running scrub store table";
 
 pub(super) struct Places {
     options: RestoreOptions,
@@ -155,7 +152,10 @@ impl Places {
         }
         let mut name = names::holdable(path::name(key)).into_owned();
         if level.has_node
-            && NODE_NAMES.split(' ').any(|own| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own)))
+            && NAMES
+                .iter()
+                .chain([&CLUSTER_KEY])
+                .any(|&own| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own)))
         {
             return Err(FileError::InUse(level.place.clone()));
         }
