@@ -64,6 +64,21 @@ case_restic() {
     round_trips
 }
 
+# Of these clients only restic signs each chunk, and only over HTTP.
+case_restic_with_s3() {
+    needs restic
+    vault
+    key client
+    serve
+    head -c 9M /dev/urandom >f/medium
+    restic() { command restic --no-cache -r "s3:$s3/box" "$@"; }
+    fetch() { restic restore latest --target back; }
+    restic init
+    restic backup f
+    restic check --read-data
+    comes_back
+}
+
 through_rclone() {
     needs rclone
     remote=$1
