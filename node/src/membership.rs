@@ -208,6 +208,8 @@ pub struct Membership {
     informed: watch::Sender<Option<Moment>>,
     /// Notified when a call waits for such an exchange.
     uninformed: Notify,
+    /// The last member that has sent gossip although the table lacks its record.
+    unrecorded: watch::Sender<Option<NodeId>>,
     /// Held while pages of a long table are fetched, so that each comes from one member only.
     paging: tokio::sync::Mutex<()>,
     /// Where another process with this node's key was last seen, and when.
@@ -253,6 +255,7 @@ impl Membership {
             clock,
             informed,
             uninformed,
+            unrecorded: watch::Sender::new(None),
             paging: tokio::sync::Mutex::default(),
             key_also_at,
             outside,

@@ -165,6 +165,12 @@ impl Node {
         let parts = || (core.membership.clone(), core.swim.clone(), core.endpoint.clone(), core.rng());
         tasks.spawn(exchange::run(parts(), stopping.clone()));
         tasks.spawn(exchange::search(parts(), stopping.clone()));
+        tasks.spawn(exchange::greet(
+            core.membership.clone(),
+            core.swim.clone(),
+            core.endpoint.clone(),
+            stopping.clone(),
+        ));
         tasks.spawn(absence::run(core.clone(), stopping.clone()));
         tasks.spawn(dismissals::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
         tasks.spawn(replacements::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));

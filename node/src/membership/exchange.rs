@@ -277,6 +277,32 @@ pub async fn search((membership, swim, endpoint, mut rng): Parts, mut stop: watc
     }
 }
 
+/// Exchanges with members that speak to this node but are not in its table, until `stop` is set. An old table may name
+/// nobody who answers, and peers that have seen no change would ask only by chance.
+pub(crate) async fn greet(
+    membership: Arc<Membership>,
+    swim: SwimHandle,
+    endpoint: Endpoint,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut unrecorded = membership.unrecorded.subscribe();
+    let greetings = async {
+        while unrecorded.changed().await.is_ok() {
+            let last = *unrecorded.borrow_and_update();
+            let Some(node) = last.filter(|node| membership.view().table.record(node).is_none()) else { continue };
+            if let Err(error) = with(&membership, &swim, &endpoint, node, None).await {
+                tracing::debug!(with = %node.short(), %error, "no exchange with an unknown member");
+            }
+            tokio::time::sleep(LONELY_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = greetings => {}
+    }
+}
+
 /// The pauses between exchanges. A small fan-out misses some nodes, so a node asks around at growing intervals after
 /// news and after its own start.
 struct Pauses {

@@ -94,7 +94,8 @@ async fn is_older(core: &Core, rival: &SignedRecord) -> bool {
 /// Logs the conflict. Returns false if the record is only from this node's own past.
 fn report(core: &Core, rival: &SignedRecord, row: u32, said: &mut Option<(Vec<SocketAddr>, Instant)>) -> bool {
     let here = core.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
-    if row == 1 && core.uptime() < RESTORED_TIME {
+    // A restored node may meet its peers much later. A real rival with the same addresses will sign again.
+    if row == 1 && (core.uptime() < RESTORED_TIME || rival.addresses == here) {
         tracing::warn!(
             here = ?here, there = ?rival.addresses,
             "others know a newer record of this node than its folder: the folder is an older copy"

@@ -350,6 +350,9 @@ impl Swim {
                     Ok(sender) if sender.node == from.0 => {
                         let (members, view) = (read_members(&data), self.membership.view());
                         let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.life);
+                        if recorded(&sender).is_none() {
+                            self.membership.unrecorded.send_replace(Some(from));
+                        }
                         let is_recorded = |member: &Member<Life>| recorded(member.id()).is_some();
                         let may = |member: &Member<Life>| may_live(member.id(), recorded(member.id()).unwrap_or(0));
                         if members.iter().any(|member| is_recorded(member) && !may(member)) {

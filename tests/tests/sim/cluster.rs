@@ -196,6 +196,8 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
     let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
     cluster.grow(5, 5).await.unwrap();
     cluster.settled(seconds(60)).await.unwrap();
+    // Let the last handshakes end. One that the kill cuts would fail the next call.
+    tokio::time::sleep(seconds(5)).await;
     let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
     cluster.network.partition(&ips[..3], &ips[3..]);
     if !runs {
@@ -586,26 +588,32 @@ fn sees(core: &Core, there: &[SocketAddr]) -> bool {
 
 #[test]
 fn a_node_whose_folder_was_restored_from_an_older_copy_is_up_again_and_blames_nobody() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
-        cluster.grow(5, 5).await.unwrap();
-        cluster.settled(seconds(60)).await.unwrap();
-        let copied = cluster.copy_of(3).unwrap();
-        for _ in 0..3 {
+    // Its peers may be out of reach at first.
+    for alone in [0, 120] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+            cluster.grow(5, 5).await.unwrap();
+            cluster.settled(seconds(60)).await.unwrap();
+            let copied = cluster.copy_of(3).unwrap();
+            for _ in 0..3 {
+                cluster.stop(3).await;
+                cluster.start(3).await.unwrap();
+                cluster.settled(seconds(30)).await.unwrap();
+            }
             cluster.stop(3).await;
+            cluster.restore(3, copied).unwrap();
+            cluster.network.partition(&[cluster.ip(3)], &[0, 1, 2, 4].map(|number| cluster.ip(number)));
             cluster.start(3).await.unwrap();
+            tokio::time::sleep(seconds(alone)).await;
+            cluster.network.heal();
             cluster.settled(seconds(30)).await.unwrap();
-        }
-        cluster.stop(3).await;
-        cluster.restore(3, copied).unwrap();
-        cluster.start(3).await.unwrap();
-        cluster.settled(seconds(30)).await.unwrap();
-        tokio::time::sleep(seconds(300)).await;
-        cluster.settled(Duration::ZERO).await.unwrap();
-        let core = cluster.node(3).unwrap().core();
-        assert_eq!(core.status().key_also_at, Vec::<String>::new());
-        assert!(core.metrics.refutations.get() <= 3, "{}", core.metrics.refutations.get());
-    });
+            tokio::time::sleep(seconds(300)).await;
+            cluster.settled(Duration::ZERO).await.unwrap();
+            let core = cluster.node(3).unwrap().core();
+            assert_eq!(core.status().key_also_at, Vec::<String>::new());
+            assert!(core.metrics.refutations.get() <= 3, "{}", core.metrics.refutations.get());
+        });
+    }
 }
 
 #[test]

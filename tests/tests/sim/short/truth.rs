@@ -446,6 +446,25 @@ fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
 }
 
 #[test]
+fn an_image_that_knows_none_of_its_peers_asks_the_first_that_speaks() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        let images = [(); 4].map(|()| cluster.copy_of(0).unwrap());
+        cluster.grow(4, 4).await.unwrap();
+        // The peers' own exchanges come once a minute, and may hit one round by chance.
+        for image in images {
+            sleep(seconds(200)).await;
+            cluster.kill(0).await;
+            cluster.restore(0, image).unwrap();
+            cluster.start(0).await.unwrap();
+            let view = |it: &SimCluster| it.node(0).unwrap().core().membership.view();
+            assert_eq!(view(&cluster).ring.len(), 1);
+            cluster.until("it knows all members", seconds(15), |it| view(it).ring.len() == 4).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
     // The nodes go back before the commit reads the heads, or while it stores its last stripe, and then at once.
     for (is_committing, down) in [(false, 2), (true, 2), (true, 0)] {
