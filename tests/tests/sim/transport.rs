@@ -365,3 +365,24 @@ fn a_caller_that_is_gone_without_a_goodbye_holds_no_stop_up() {
         assert!(begun.elapsed() < seconds(2), "{:?}", begun.elapsed());
     });
 }
+
+#[test]
+fn no_side_keeps_a_connection_that_measured_a_pause_as_its_round_trip() {
+    let config = NetConfig { latency: Duration::from_millis(100), ..NetConfig::perfect() };
+    sim::run(seed(), config, seconds(100_000), |network| async move {
+        let (a, b) = (start(&network, 1), start(&network, 2));
+        call(&a, 2, get(1)).await.unwrap();
+        sleep(seconds(3)).await;
+        let chat = || [(&a, 2), (&b, 1)].map(|(from, to)| from.send_datagram(&peer(to), "gossip".into()));
+        let connections = || [&a, &b].map(|side| side.stats().connections);
+        chat();
+        // The acknowledgements are under way. What is sent at once on waking puts the idle timeout off.
+        sleep(Duration::from_millis(170)).await;
+        tokio::join!(tokio::time::advance(seconds(86_400)), async { chat() });
+        sleep(seconds(1)).await;
+        assert_eq!(connections(), [1, 1]);
+        sleep(seconds(5)).await;
+        assert_eq!(connections(), [0, 0]);
+        assert_eq!(call(&b, 1, get(5000)).await.unwrap(), 5000);
+    });
+}

@@ -13,7 +13,7 @@ use crate::blocks::BLOCK_LEN;
 use crate::transport::CallError;
 use crate::transport::connection::close_code;
 use crate::transport::connection::link::Link;
-use crate::transport::limits::{DEAD_AFTER, LISTEN_INTERVAL, SPOILED_RTT, UNREACHABLE_AFTER};
+use crate::transport::limits::{DEAD_AFTER, LISTEN_INTERVAL, UNREACHABLE_AFTER};
 use crate::transport::shared::Shared;
 use crate::wire::{self, reply, request};
 
@@ -59,8 +59,7 @@ pub(super) async fn exchange(
         if let Ok(result) = timeout_at(look, &mut talk).await {
             return result;
         }
-        if link.connection.rtt() >= SPOILED_RTT {
-            link.connection.close(close_code::UNUSED, b"paused");
+        if link.close_if_spoiled() {
             return Err(CallError::Closed("its connection has outlasted a pause".into()));
         }
         let silence = link.silence();

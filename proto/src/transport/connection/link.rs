@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::close_code;
 use crate::key::PublicKey;
 use crate::sync::Mutex;
 use crate::transport::calls::budget::{self, Shares};
 use crate::transport::detour::routes::{Hop, canonical};
-use crate::transport::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT};
+use crate::transport::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT, SPOILED_RTT};
 use crate::transport::line::congestion;
 use crate::transport::{Caller, Role};
 
@@ -77,6 +78,15 @@ impl Link {
 
     pub(super) fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
+    }
+
+    /// Closes it if it has measured a pause of the machine as a round trip. Returns whether it did.
+    pub(in crate::transport) fn close_if_spoiled(&self) -> bool {
+        let is_spoiled = self.connection.rtt() >= SPOILED_RTT;
+        if is_spoiled {
+            self.connection.close(close_code::UNUSED, b"paused");
+        }
+        is_spoiled
     }
 
     /// Whether this side closed it, rather than the peer or a timeout.

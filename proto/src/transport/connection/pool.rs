@@ -208,7 +208,8 @@ impl Pool {
     pub(in crate::transport) fn sweep(&mut self, limits: &Limits, now: Instant) {
         let own = self.own;
         self.peers.retain(|_, entry| {
-            entry.links.retain(|link| link.is_open());
+            // A spoiled link works until its first lost packet, and the other side cannot tell why it stalls.
+            entry.links.retain(|link| link.is_open() && !link.close_if_spoiled());
             let used = best(own, &entry.links).cloned();
             for link in entry.links.iter().filter(|link| link.dialled) {
                 let spare = used.as_ref().is_some_and(|used| !Arc::ptr_eq(used, link));
