@@ -31,6 +31,8 @@ pub(super) struct Deed {
     pub(super) role: Role,
     /// When it began, also by the time of day.
     began: (Instant, u64),
+    /// The machines on the ring at that time.
+    ring: usize,
     pub(super) what: What,
 }
 
@@ -116,7 +118,7 @@ impl Life {
         };
         let Some((what, words)) = self.prepare(member, act, rng).await? else { return Ok(None) };
         self.oracle.vaults[member].removing += usize::from(what.removes());
-        let deed = Deed { member, role, began: (Instant::now(), self.now_ms()), what };
+        let deed = Deed { member, role, began: (Instant::now(), self.now_ms()), ring: self.ring(), what };
         if role == Role::Laptop {
             return Ok(Some(self.use_mount(deed, words.concat())));
         }
@@ -220,9 +222,10 @@ impl Life {
         matches!(error.downcast_ref(), Some(SessionError::TooSmall(refusal)) if refusal.scheme.n() > self.ring())
     }
 
-    /// The number of machines on the ring.
+    /// The number of machines on the ring. Votes take one off after days of absence.
     fn ring(&self) -> usize {
-        self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead)).len()
+        let members = self.machines.those(|_, machine| matches!(machine.fate, Fate::Member | Fate::Dead));
+        members.into_iter().filter(|number| !self.machines.is_lost(*number)).count()
     }
 
     fn prepare_backup(
@@ -332,7 +335,7 @@ impl Life {
         let is_kept = !self.oracle.vaults[deed.member].is_scarred;
         let chosen = chosen.filter(|_| is_kept && recorded.is_some_and(|at| at < deed.began.0));
         // A device keeps its former scheme while the ring is too small for the chosen one.
-        let chosen = chosen.filter(|chosen| chosen.n() <= self.ring());
+        let chosen = chosen.filter(|chosen| chosen.n() <= self.ring().min(deed.ring));
         // A night's later recode or prune writes the stripes anew. The backup has said nothing of those.
         let is_rewritten = !field(exit, "moved_chunks").is_null() || !field(exit, "weak").is_null();
         let said = field(exit, "losses_survived").as_i64().filter(|_| !is_rewritten).unwrap_or(0);

@@ -95,10 +95,10 @@ impl Machines {
         self.those(|number, machine| !self.runs(number) && is_awaited(number, machine)).is_empty()
     }
 
-    /// Whether a running node takes some machine for lost.
-    pub(super) fn is_any_lost(&self) -> bool {
+    /// Whether a running node takes that machine for lost.
+    pub(super) fn is_lost(&self, number: usize) -> bool {
         let mut views = self.cluster.running().map(|node| node.core().membership.view());
-        views.any(|view| view.table.records().any(|it| view.table.standing(&it.node()) == Some(Standing::Lost)))
+        views.any(|view| view.table.standing(&self.cluster.id(number)) == Some(Standing::Lost))
     }
 
     /// Whether all nodes that knew of a machine's end have gone back to older images.

@@ -73,7 +73,7 @@ impl Oracle {
         if machines.has_entrance() {
             self.open_seen = Instant::now();
         }
-        self.has_given_up = self.has_given_up || machines.is_any_lost();
+        self.has_given_up = self.has_given_up || (0..machines.all.len()).any(|number| machines.is_lost(number));
     }
 
     /// Call when a member's command has ended, in whatever way.
