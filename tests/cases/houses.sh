@@ -94,6 +94,20 @@ case_a_token_for_the_own_house_says_so_and_works_with_an_address() {
     grep 'limit.upload = "5MB"' bob/keys/.node/node.toml
 }
 
+case_a_token_made_without_a_route_says_so() {
+    lab
+    house ann
+    host bob ann-router
+    photo bob
+    on ann ip route del default
+    enters ann found
+    ends 0 at ann potluck invite bob
+    says 'only on this machine.*--advertise'
+    at ann potluck join --yes --no-service --advertise "${ip4[ann]}"
+    enters bob join "$(at ann potluck invite bob 2>warning)"
+    grep 'only inside this network' warning
+}
+
 club() {
     lab
     for name in ann bob cat dan; do house $name; done

@@ -91,7 +91,7 @@ case_full_disks_are_called_so_and_a_prune_helps() {
     eventually sees 1 1
     head -c 100M /dev/urandom >f/b
     ends 5 potluck backup f
-    says 'disks are full.*earlier ones are safe.*potluck prune'
+    says 'disks are full.*earlier backups are safe.*potluck prune'
     plain_words
     ends 0 potluck prune
     says 'MiB of this vault in their trash'

@@ -90,7 +90,9 @@ fn after_machine(error: &MachineError) -> String {
              folder if it is still there, and join with a new token. A founder's folder has the cluster's key: first \
              write that down, with 'potluck node show-key'"
         }
-        MachineError::NothingSetUp => ": --data names a node that 'potluck join' did not make",
+        MachineError::NothingSetUp => {
+            ", so nothing was changed. For a node that 'potluck join' did not make, add --data and its folder"
+        }
         MachineError::NoVaultChosen => ": name it with --vault",
         MachineError::CannotLeave(obstacle) => {
             let force = "--force stops the node all the same, and keeps its data";

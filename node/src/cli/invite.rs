@@ -153,6 +153,9 @@ fn door_doubt(doors: &[Address], reach: &wire::Reach) -> Option<String> {
     match (doors.first()?, &outer[..]) {
         // The node was told to listen there.
         (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_open() => None,
+        (Address::Numeric(at), []) if at.ip().is_loopback() && doors.len() == 1 => {
+            Some(format!("this token works only on this machine, as it leads to {at}"))
+        }
         (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
         _ if outer.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_)))) && !reach.way().is_open() => {
             Some("from outside, this token works only over IPv6, which most routers block".into())
