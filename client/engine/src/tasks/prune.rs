@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::observer::NEWEST_STATE;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
-use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer};
+use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer, is_loss};
 
 /// The default of [`PruneOptions::max_unused`].
 pub const MAX_UNUSED: u8 = 30;
@@ -109,7 +109,12 @@ impl Prune {
     /// Takes a writer's seat, and plans on the newest state.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, is_anew) = begin(session, options, observer).await?;
-        let state = if is_anew { writer.base().clone() } else { writer.settle().await?.clone() };
+        // A merge across sweeps reads all trees, so it can be committed only after their lost parts are given up.
+        let unsettled = match if is_anew { None } else { writer.settle().await.err() } {
+            Some(error) if !is_loss(&error) => return Err(error.into()),
+            loss => loss,
+        };
+        let state = writer.base().clone();
         if state.behind {
             if !is_anew && !options.accepts(COMMITS) {
                 return Err(TaskError::Behind);
@@ -117,6 +122,9 @@ impl Prune {
             writer.accept_loss();
         }
         let plan = options.plan(session, &state, observer).await?;
+        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty()) {
+            return Err(error.into());
+        }
         Ok(Self { plan, writer, is_anew, now: options.now, accept_loss: options.accept_loss.clone() })
     }
 

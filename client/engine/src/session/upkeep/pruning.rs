@@ -4,7 +4,7 @@
 //! the sweep. Nodes do the rest ([`potluck_proto::sweep`]). Concurrent writers are not blocked: a writer that finds a
 //! newer sweep places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -15,11 +15,11 @@ use potluck_proto::wire;
 use crate::cluster::ReadError;
 use crate::session::history::ancestry::ANCESTORS;
 use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
-use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::read::traversal::{Broken, Traversal, Visit};
 use crate::session::write::outcome::Committed;
 use crate::session::write::quota::{Sparse, worth_moving};
 use crate::session::write::writer::Writer;
-use crate::session::{ListedSnapshot, Losses, Moved, Progress, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Losses, Moved, Progress, Session, SessionError, State, is_loss};
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{VaultError, unreadable, unwritable};
@@ -245,8 +245,9 @@ impl Writer {
         refuse_newer(&self.joined.unheard, "a backup of another device")?;
         if self.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
             // The part of the list that was in their way may have been dropped since.
-            self.heard = None;
+            (self.heard, self.takes_remains) = (None, true);
             self.checkpoint(progress).await?;
+            self.takes_remains = false;
         }
         if let Some(unheard) = self.joined.unheard.first() {
             return Err(SessionError::Unheard(unheard.to_string()));
@@ -338,7 +339,20 @@ impl Writer {
         let (keys, upload) = (self.session.inner.keys.clone(), &self.upload);
         let traversal = Traversal::of(&keys, self.joined.files.clone(), self.joined.snapshots.clone());
         let stripe = |pointer: &PendingPointer| Ok(Some(upload.resolve(pointer).map_err(VaultError::from)?.stripe));
-        Ok(traversal.stripes(upload, stripe).await?.into_keys().collect())
+        let (mut lost, mut why) = (HashMap::new(), None);
+        let pass_over = |part: Broken| match part.object {
+            Some(object) if self.takes_remains && is_loss(&part.why) => {
+                lost.insert(object, matches!(part.why, SessionError::Read(_)));
+                why = Some(part.why);
+                Ok(())
+            }
+            _ => Err(part.why),
+        };
+        let needed = traversal.stripes_but(upload, stripe, pass_over).await?;
+        match why {
+            Some(why) if self.session.who_may_have(&lost).await != (0, false) => Err(why),
+            _ => Ok(needed.into_keys().collect()),
+        }
     }
 
     /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
@@ -349,7 +363,12 @@ impl Writer {
             let needed = self.needed(progress).await?;
             self.upload.name_sweep(number);
             let sweep = self.session.sweep_of(self.joined.sweep).await?;
-            self.session.hold(needed.into_iter().filter(|stripe| !sweep.lists(stripe)), number).await?;
+            let mut unlisted = Vec::from_iter(needed.into_iter().filter(|stripe| !sweep.lists(stripe)));
+            if self.takes_remains {
+                let missing = self.session.cluster().missing_among(&unlisted).await;
+                unlisted.retain(|stripe| !missing.silent.is_empty() || !missing.stripes.contains_key(stripe));
+            }
+            self.session.hold(unlisted.into_iter(), number).await?;
         }
         self.joined.mixed = self.draws;
         Ok(())

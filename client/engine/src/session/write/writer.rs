@@ -83,6 +83,8 @@ pub struct Writer {
     pub(in crate::session) moved: bool,
     /// A draft builds on an older snapshot, so any commit may reference old stripes.
     pub(in crate::session) draws: bool,
+    /// The next commit may refer to data that is lost for good, so that a later plan can name that loss.
+    pub(in crate::session) takes_remains: bool,
     /// Changes not in the tree yet.
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
     /// A guest's changes to its snapshots since its last commit.
@@ -201,6 +203,7 @@ impl Session {
             unacknowledged: false,
             moved: lost.is_some(),
             draws: false,
+            takes_remains: false,
             changes: BTreeMap::new(),
             uncommitted: BTreeMap::new(),
             open_dir: Bytes::new(),
