@@ -175,6 +175,10 @@ fn each_situation_has_its_sentence() {
         (one(&[], &[1, 2, 3]), "Not known: so many machines have just gone"),
         (one(&[], &[0, 1, 2, 3]), "Not known: some data may lie only on machines that do not answer: A, B, C and D."),
         (one(&[], &[7]).change([0], |status| margin(status).doubtful = true), "Not known: some data cannot be read"),
+        (
+            one(&[], &[]).change([0], |status| margin(status).doubtful = true),
+            "Not known: some data cannot be read: its upload was interrupted, or too many of its pieces are lost.",
+        ),
         (one(&[], &[]).change(0..3, |status| margin(status).partial = true), "Yes."),
         (one(&[], &[]).change(0..4, |status| margin(status).partial = true), counting),
         (one(&[], &[]).change(0..4, |status| margin(status).age_ms = 700_000), counting),

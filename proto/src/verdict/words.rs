@@ -38,6 +38,10 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
         Some(..0) => {
             unknown("so many machines have just gone or restarted that some data may be unreadable", BRING_BACK)
         }
+        _ if found.doubtful && found.away.is_empty() => unknown(
+            "some data cannot be read: its upload was interrupted, or too many of its pieces are lost",
+            "'potluck check' tells whether files are affected. If none are, 'potluck prune' removes it.",
+        ),
         _ if found.doubtful => unknown(
             "some data cannot be read: its upload was interrupted, or it lies on machines that are away",
             "Bring machines back to know. 'potluck check' tells whether files are affected.",
