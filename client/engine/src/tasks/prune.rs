@@ -60,8 +60,8 @@ impl PruneOptions {
 pub struct Prune {
     plan: Plan,
     writer: Writer,
-    /// It gives up a lost state.
-    is_anew: bool,
+    /// Its state is not committed yet, and may need stripes that the last sweep has put into the trash.
+    must_hold: bool,
     now: bool,
     accept_loss: Vec<String>,
 }
@@ -114,6 +114,12 @@ impl Prune {
             Some(error) if !is_loss(&error) => return Err(error.into()),
             loss => loss,
         };
+        let is_merging = unsettled.is_some();
+        if is_merging {
+            // That writer may have merged heads that its base lacks, and lost files are dropped by name.
+            drop(writer);
+            writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+        }
         let state = writer.base().clone();
         if state.behind {
             if !is_anew && !options.accepts(COMMITS) {
@@ -122,10 +128,16 @@ impl Prune {
             writer.accept_loss();
         }
         let plan = options.plan(session, &state, observer).await?;
-        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty()) {
+        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty() || !writer.has_files_of_base()) {
             return Err(error.into());
         }
-        Ok(Self { plan, writer, is_anew, now: options.now, accept_loss: options.accept_loss.clone() })
+        Ok(Self {
+            plan,
+            writer,
+            must_hold: is_anew || is_merging,
+            now: options.now,
+            accept_loss: options.accept_loss.clone(),
+        })
     }
 
     /// What it will do, and the losses that it has found.
@@ -154,9 +166,9 @@ impl AcceptedPrune {
 
     /// Carries out the plan, and waits up to half a minute for the nodes to follow the sweep.
     pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
-        let Prune { plan, mut writer, is_anew, now, .. } = self.0;
+        let Prune { plan, mut writer, must_hold, now, .. } = self.0;
         let session = writer.session().clone();
-        if is_anew {
+        if must_hold {
             writer.hold_all().await?;
         }
         let pruned = match writer.prune(&plan, progress).await {

@@ -238,6 +238,12 @@ impl Writer {
         Ok(&self.base)
     }
 
+    /// Whether the next commit would have the same files as the base.
+    pub(crate) fn has_files_of_base(&self) -> bool {
+        let [base, next] = [&self.base.root, &self.joined.files].map(|root| root.as_ref().map(|root| root.id));
+        base == next
+    }
+
     /// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
     /// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
     pub async fn prune(mut self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
@@ -349,10 +355,13 @@ impl Writer {
             _ => Err(part.why),
         };
         let needed = traversal.stripes_but(upload, stripe, pass_over).await?;
-        match why {
-            Some(why) if self.session.who_may_have(&lost).await != (0, false) => Err(why),
-            _ => Ok(needed.into_keys().collect()),
+        if let Some(why) = why {
+            let (away, passing) = self.session.who_may_have(&lost).await;
+            if passing || away > self.session.called_lost() {
+                return Err(why);
+            }
         }
+        Ok(needed.into_keys().collect())
     }
 
     /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
@@ -363,12 +372,12 @@ impl Writer {
             let needed = self.needed(progress).await?;
             self.upload.name_sweep(number);
             let sweep = self.session.sweep_of(self.joined.sweep).await?;
-            let mut unlisted = Vec::from_iter(needed.into_iter().filter(|stripe| !sweep.lists(stripe)));
-            if self.takes_remains {
-                let missing = self.session.cluster().missing_among(&unlisted).await;
-                unlisted.retain(|stripe| !missing.silent.is_empty() || !missing.stripes.contains_key(stripe));
+            let unlisted = Vec::from_iter(needed.into_iter().filter(|stripe| !sweep.lists(stripe)));
+            if self.takes_remains && self.session.cluster().missing_among(&unlisted).await.silent.is_empty() {
+                self.session.hold_what_is_left(unlisted.into_iter(), number).await?;
+            } else {
+                self.session.hold(unlisted.into_iter(), number).await?;
             }
-            self.session.hold(unlisted.into_iter(), number).await?;
         }
         self.joined.mixed = self.draws;
         Ok(())
