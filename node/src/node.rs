@@ -89,6 +89,20 @@ pub enum StartError {
     Config(String),
 }
 
+fn warn_of_other_zone(config: &Config, identity: &Identity) {
+    if let Some(zone) = &config.zone
+        && !crate::membership::zone::same(zone, identity.cert.zone())
+    {
+        // Only a warning: a container's disk may move to another machine.
+        let joined = identity.cert.zone();
+        tracing::warn!(
+            joined,
+            configured = zone,
+            "the configured zone is ignored: a node keeps the zone it joined with"
+        );
+    }
+}
+
 /// A running node.
 pub struct Node {
     core: Arc<Core>,
@@ -106,17 +120,7 @@ impl Node {
 
     async fn begin(config: Config, parts: Parts) -> Result<Self, StartError> {
         let (identity, lock) = Identity::open(&config.data)?;
-        if let Some(zone) = &config.zone
-            && !crate::membership::zone::same(zone, identity.cert.zone())
-        {
-            // Only a warning: a container's disk may move to another machine.
-            let joined = identity.cert.zone();
-            tracing::warn!(
-                joined,
-                configured = zone,
-                "the configured zone is ignored: a node keeps the zone it joined with"
-            );
-        }
+        warn_of_other_zone(&config, &identity);
         let (folder, cluster) = (config.data.clone(), identity.cert.cluster());
         let mut seeds = match parts.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
@@ -165,12 +169,8 @@ impl Node {
         let parts = || (core.membership.clone(), core.swim.clone(), core.endpoint.clone(), core.rng());
         tasks.spawn(exchange::run(parts(), stopping.clone()));
         tasks.spawn(exchange::search(parts(), stopping.clone()));
-        tasks.spawn(exchange::greet(
-            core.membership.clone(),
-            core.swim.clone(),
-            core.endpoint.clone(),
-            stopping.clone(),
-        ));
+        let (membership, swim, endpoint) = (core.membership.clone(), core.swim.clone(), core.endpoint.clone());
+        tasks.spawn(exchange::greet(membership, swim, endpoint, stopping.clone()));
         tasks.spawn(absence::run(core.clone(), stopping.clone()));
         tasks.spawn(dismissals::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
         tasks.spawn(replacements::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()));
