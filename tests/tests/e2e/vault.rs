@@ -1,8 +1,9 @@
 //! A vault on real processes, under user errors and machine faults. Reads never return wrong data, no file is half
 //! stored, and every refusal says what to do.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
@@ -52,6 +53,19 @@ fn shards(cluster: &Processes) -> Result<u64> {
 
 fn shards_of(cluster: &Processes, number: usize) -> Result<u64> {
     cluster.status(number)?["shards"].as_u64().context("no count of shards")
+}
+
+/// Waits until the running nodes count each stripe that their logs have, once and as whole. Their counts alone would be
+/// no measure: two nodes count a stripe while its first shard moves.
+fn until_all_are_whole(cluster: &Processes) -> Result<u64> {
+    let mut stripes = BTreeSet::new();
+    for number in cluster.up() {
+        each_shard(&cluster.data(number).join(STORE_FOLDER), |_, _, header| {
+            stripes.insert(header.key);
+            Ok(())
+        })?;
+    }
+    Ok(cluster.until_whole(Some(stripes.len() as u64), PATIENCE)?.0)
 }
 
 /// Starts a put of standard input to `path`, feeds it a first part, and returns when shards of it are on disk.
@@ -182,7 +196,7 @@ fn a_node_dies(cluster: &mut Processes, client: &Client) {
     put.wait(SILENCE).unwrap().ok().unwrap();
     assert!(read(cluster, client, "survivor").unwrap() == bytes);
     // Four nodes are left for 2+2: repair finds a place for every shard.
-    let (stripes, _) = cluster.until_whole(None, PATIENCE).unwrap();
+    let stripes = until_all_are_whole(cluster).unwrap();
     assert!(stripes >= 5, "{stripes} stripes");
     cluster.start(4).unwrap();
     cluster.until_known().unwrap();
@@ -191,7 +205,7 @@ fn a_node_dies(cluster: &mut Processes, client: &Client) {
 
 /// A hung node is worse than a dead one, because no error reveals it.
 fn a_node_falls_silent(cluster: &Processes, client: &Client) {
-    let (stripes, _) = cluster.until_whole(None, PATIENCE).unwrap();
+    let stripes = until_all_are_whole(cluster).unwrap();
     let bytes = noise(5, 80 * MIB);
     let (first, second) = bytes.split_at(40 * MIB);
     let (put, mut pipe) = half_a_put(cluster, client, "patient", first).unwrap();
@@ -203,13 +217,13 @@ fn a_node_falls_silent(cluster: &Processes, client: &Client) {
     assert!(read(cluster, client, "patient").unwrap() == bytes);
     cluster.resume(3).unwrap();
     cluster.until_known().unwrap();
-    let more = cluster.until_whole(None, PATIENCE).unwrap().0;
+    let more = until_all_are_whole(cluster).unwrap();
     assert!(more >= stripes + 5, "{stripes} stripes, then {more}");
 }
 
 /// Damages every shard on two nodes, each at a different offset: the most that 2+2 survives.
 fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
-    let (stripes, _) = cluster.until_whole(None, PATIENCE).unwrap();
+    let stripes = until_all_are_whole(cluster).unwrap();
     let corrupt = |number| cluster.status(number).unwrap()["corrupt_shards"].as_u64().unwrap();
     let damaged = [1, 2].map(|number| {
         let (shards, before) = (shards_of(cluster, number).unwrap(), corrupt(number));
@@ -234,26 +248,36 @@ fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
 /// Flips one bit of each shard in the log, at varying offsets. Returns the number of shards.
 fn damage(store: &Path) -> Result<usize> {
     let mut count = 0;
+    each_shard(store, |file, at, header| {
+        let place = (at + header.payload_at() as usize + (count * 7919) % header.payload_len as usize) as u64;
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, place)?;
+        file.write_all_at(&[byte[0] ^ 1 << (count % 8)], place)?;
+        count += 1;
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+/// Visits each record of a shard in a running node's log, with its segment and its offset there.
+fn each_shard(store: &Path, mut visit: impl FnMut(&fs::File, usize, &RecordHeader) -> Result<()>) -> Result<()> {
     for entry in fs::read_dir(store)? {
         let path = entry?.path();
-        // Compaction may remove a segment meanwhile.
-        let Some(bytes) = fs::read(&path).ok().filter(|_| path.extension().is_some_and(|end| end == "segment")) else {
+        if path.extension().is_none_or(|end| end != "segment") {
             continue;
-        };
-        let file = fs::OpenOptions::new().write(true).open(&path)?;
-        let mut at = BLOCK;
+        }
+        // Compaction may remove a segment meanwhile.
+        let Ok(mut file) = fs::OpenOptions::new().read(true).write(true).open(&path) else { continue };
+        let (mut bytes, mut at) = (Vec::new(), BLOCK);
+        file.read_to_end(&mut bytes)?;
         while let Some(header) = bytes.get(at..).and_then(|bytes| RecordHeader::decode(bytes).ok()) {
-            let extent = header.extent() as usize;
             if header.kind == Kind::Shard {
-                let front = header.payload_at() as usize;
-                let place = at + front + (count * 7919) % header.payload_len as usize;
-                file.write_all_at(&[bytes[place] ^ 1 << (count % 8)], place as u64)?;
-                count += 1;
+                visit(&file, at, &header)?;
             }
-            at += extent;
+            at += header.extent() as usize;
         }
     }
-    Ok(count)
+    Ok(())
 }
 
 fn too_few_nodes(cluster: &mut Processes, client: &Client, source: &str, small: &[u8]) {
