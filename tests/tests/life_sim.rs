@@ -107,10 +107,7 @@ fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
 /// In this life the list of snapshots loses a part, while a guest's head from before the last prune is unmerged.
 #[test]
 fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {
-    let mut faults = life::live(&Script::draw(69_002_644)).unwrap().faults;
-    // A known fault: one of the snapshots that are saved this way is listed after a newer one.
-    faults.retain(|fault| fault.kind != "snapshots are out of order");
-    assert_eq!(faults, []);
+    assert_eq!(life::live(&Script::draw(69_002_644)).unwrap().faults, []);
 }
 
 /// `POTLUCK_MONTHS=12` makes it a year.

@@ -214,7 +214,8 @@ impl Writer {
             }
         }
         let commits: Vec<&Unheard> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
-        let changes = self.joined.give_up(&commits);
+        let mut changes = self.joined.give_up(&commits);
+        changes.extend(self.joined.unblock());
         self.change_snapshots(changes).await?;
         (self.dirty, self.moved) = (true, true);
         Ok(())

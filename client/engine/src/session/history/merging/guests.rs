@@ -44,6 +44,11 @@ fn waiting_key(device: &DeviceId) -> Bytes {
     format!("{WAITING}{device}").into()
 }
 
+fn waiting_since(time_ms: u64) -> Entry {
+    let mtime_ns = i64::try_from(time_ms.saturating_mul(NS_PER_MS)).unwrap_or(i64::MAX);
+    Entry { mtime_ns, ..Entry::inline(Kind::File, Bytes::new()) }
+}
+
 impl Session {
     /// Merges the heads of one guest, given oldest first.
     pub(super) async fn welcome<S: NodeStore + Send>(
@@ -117,9 +122,7 @@ impl Session {
             }
         }
         if joined.is_base && waiting.is_some() == offer.unheard.is_empty() {
-            let mtime_ns = i64::try_from(after_ms.saturating_mul(NS_PER_MS)).unwrap_or(i64::MAX);
-            let since = Entry { mtime_ns, ..Entry::inline(Kind::File, Bytes::new()) };
-            changes.insert(waiting_key(&device), waiting.is_none().then_some(since));
+            changes.insert(waiting_key(&device), waiting.is_none().then(|| waiting_since(after_ms)));
         }
         Ok(tree::apply(store, keys, root, changes).await?)
     }
@@ -204,5 +207,12 @@ impl Joined {
         given_up.retain(|gone| self.unheard.iter().all(|other| other.device != gone.device));
         given_up.iter().for_each(|gone| self.vector.join(&gone.newest));
         given_up.iter().map(|gone| (waiting_key(&gone.device), None)).collect()
+    }
+
+    /// The changes that go with dropping a lost part of the list. Nobody knows since when it has kept guests out, so
+    /// their snapshots keep their own times. With the last commit's time, retention would take them for one day's.
+    pub(in crate::session) fn unblock(&self) -> Vec<Change> {
+        let blocked = self.unheard.iter().filter(|unheard| unheard.cause == Cause::Blocked);
+        blocked.map(|unheard| (waiting_key(&unheard.device), Some(waiting_since(0)))).collect()
     }
 }
