@@ -136,7 +136,7 @@ async fn answer(
             check_stripes(core, caller, &call.stripes).await?;
             reply::Kind::Enroll(share::answer(core, node_of(caller).ok(), call).await?)
         }
-        Kind::ExchangeHeads(call) => reply::Kind::Heads(core.heads.exchange(node_of(caller)?, &call).await?),
+        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(core, node_of(caller)?, &call).await?),
         Kind::FollowSweep(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
@@ -180,6 +180,19 @@ async fn write_head(
         core.rolls.note_unnamed(VaultTag::from(&vault));
     }
     enrolled.and(reply)
+}
+
+/// Gives another replica the heads that it lacks, after the stripes that they need.
+async fn exchange_heads(
+    core: &Core,
+    caller: NodeId,
+    call: &wire::ExchangeHeads,
+) -> Result<wire::HeadsReply, wire::Error> {
+    let reply = core.heads.exchange(caller, call).await?;
+    if reply.heads.iter().any(|head| !call.heads.contains(head)) {
+        share::tell_ahead(core, caller, wire::id("vault", &call.vault)?).await;
+    }
+    Ok(reply)
 }
 
 /// Only a device that may write can name stripes, and only with a sweep that its vault has reached. No prune would

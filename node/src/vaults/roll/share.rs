@@ -1,6 +1,7 @@
 //! How stripes get on a roll: writers name them with their heads, and head replicas pass them on to each other.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
@@ -11,6 +12,9 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::repair::act::poll::ASK_DEADLINE;
 use crate::store::VaultTag;
+
+/// How long heads wait for their roll. The replica that has asked for them waits five seconds.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 /// Puts those of `stripes` on a vault's roll that no sweep has condemned.
 pub(crate) async fn enroll(core: &Arc<Core>, vault: VaultId, mut stripes: Vec<Enrolled>) -> Result<(), wire::Error> {
@@ -55,6 +59,16 @@ pub(crate) async fn answer(
     }
     let is_whole = core.rolls.called.borrow().as_ref().is_some_and(|called| called.is_sure);
     Ok(wire::EnrollReply { differing: differing.map(|(first, _)| first).collect(), is_whole })
+}
+
+/// Fills the roll of a replica that is about to get newer heads. If this node then lost its disk, nobody else might
+/// miss their stripes. What does not arrive in time follows with the next comparison.
+pub(crate) async fn tell_ahead(core: &Core, node: NodeId, vault: VaultId) {
+    let view = core.membership.view();
+    if view.head_list(&vault).contains(&node) {
+        let sums = core.rolls.sums(VaultTag::from(&vault));
+        _ = tokio::time::timeout(HEAD_START, tell(core, &view, node, vault, sums)).await;
+    }
 }
 
 /// Sends a node those parts of a vault's roll in which its own differs from these `sums`. `None` if it is silent.

@@ -446,6 +446,28 @@ fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
 }
 
 #[test]
+fn a_head_that_passes_between_two_older_images_brings_its_roll() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = with_vault(network, 2, "1+1").await;
+        commit(&cluster, &session, "old").await;
+        let images = [0, 1].map(|number| cluster.copy_of(number).unwrap());
+        commit(&cluster, &session, "lost").await;
+        let call = potluck_proto::wire::ReadHeads { vault: session.vault_id().0.to_vec().into(), ..Default::default() };
+        let heads = async |it: &SimCluster, number| it.node(number).unwrap().core().heads.read(&call).await.unwrap();
+        let newest = heads(&cluster, 0).await.heads;
+        for (number, image) in images.into_iter().enumerate() {
+            cluster.kill(number).await;
+            cluster.restore(number, image).unwrap();
+            cluster.start(number).await.unwrap();
+            while heads(&cluster, number).await.heads != newest {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+        all_say(&cluster, LOST).await;
+    });
+}
+
+#[test]
 fn an_image_that_knows_none_of_its_peers_asks_the_first_that_speaks() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
