@@ -64,6 +64,8 @@ enum Found {
     AtHome(u32),
     /// The node with this mark reports it, and may hand its shard on.
     Elsewhere(u32),
+    /// The node with this mark reports it, and too few shards answer. That may be its last holder.
+    Remains(u32),
     /// Enough shards to read it exist, although no holder reports it.
     Scattered,
     /// It cannot be read, or only from the trash, and no node that answered reports that.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::mark;
 use potluck_proto::wire;
 use tokio::time::Instant;
@@ -113,6 +114,11 @@ impl Call<'_> {
                 is_news |= answer == Some(Found::Missing);
                 match answer.unwrap_or(entry.found) {
                     Found::AtHome(node) | Found::Elsewhere(node) => _ = self.called.keepers.insert(node),
+                    Found::Remains(node) => {
+                        self.called.keepers.insert(node);
+                        self.called.narrowest = Some(1);
+                        self.called.is_unconfirmed |= !self.called.silent.is_empty();
+                    }
                     Found::Missing => missing.push((stripe, entry)),
                     Found::Unasked | Found::Scattered => {}
                 }
@@ -138,12 +144,12 @@ impl Call<'_> {
             Found::Unasked => true,
             Found::AtHome(node) => self.has_new_ring || self.disturbed.contains(&node),
             Found::Elsewhere(_) | Found::Scattered => is_any_disturbed,
-            Found::Missing => is_any_disturbed || self.asks_for_missing,
+            Found::Missing | Found::Remains(_) => is_any_disturbed || self.asks_for_missing,
         }
     }
 
-    /// Asks the first node on each stripe's walk, and then all nodes about the stripes that are still not found.
-    /// Each result comes with the stripe's width.
+    /// Asks the first node on each stripe's walk, and then all nodes about the stripes that are still not found, or
+    /// of which this node should have a shard. Each result comes with the stripe's width.
     async fn find(&mut self, stripes: Vec<StripeId>) -> BTreeMap<StripeId, (Found, u8)> {
         let (core, view) = (self.core, self.view);
         let mut searches: BTreeMap<StripeId, Search> = stripes.iter().map(|id| (*id, Search::default())).collect();
@@ -156,7 +162,8 @@ impl Call<'_> {
         }
         self.ask(questions, &mut searches).await;
         let mut rest = stripes;
-        rest.retain(|stripe| searches[stripe].keeper.is_none());
+        rest.retain(|stripe| searches[stripe].keeper.is_none() || searches[stripe].belongs_here(view, stripe));
+        rest.iter().for_each(|stripe| searches.entry(*stripe).or_default().has_asked_all = true);
         let others = view.others_up().filter(|_| !rest.is_empty());
         self.ask(others.map(|node| (node, rest.clone())).collect(), &mut searches).await;
         let mut found = BTreeMap::new();
@@ -209,6 +216,7 @@ impl Call<'_> {
 pub(super) struct Search {
     keeper: Option<Found>,
     indices: BTreeSet<u32>,
+    has_asked_all: bool,
     has_live: bool,
     is_condemned: bool,
     /// One shard of each node that has some in its trash.
@@ -231,6 +239,13 @@ impl Search {
         self.width = self.width.max(holding.width.try_into().unwrap_or(u8::MAX));
     }
 
+    /// Whether this node is one of the stripe's homes.
+    fn belongs_here(&self, view: &View, stripe: &StripeId) -> bool {
+        let (k, n) = (self.needed as usize, usize::from(self.width));
+        let scheme = Scheme::new(k, n.saturating_sub(k));
+        scheme.is_ok_and(|scheme| view.ring.walk_stripe(stripe, scheme).take(n).contains(&view.me))
+    }
+
     fn is_readable(&self) -> bool {
         self.indices.len() >= self.needed.max(1) as usize
     }
@@ -241,6 +256,12 @@ impl Search {
     }
 
     pub(super) fn found(&self) -> Found {
-        self.keeper.unwrap_or(if self.is_readable() && !self.is_in_trash() { Found::Scattered } else { Found::Missing })
+        let is_short = self.has_asked_all && !self.is_readable() && !self.is_condemned;
+        match self.keeper {
+            Some(Found::AtHome(node) | Found::Elsewhere(node)) if is_short => Found::Remains(node),
+            Some(keeper) => keeper,
+            None if self.is_readable() && !self.is_in_trash() => Found::Scattered,
+            None => Found::Missing,
+        }
     }
 }

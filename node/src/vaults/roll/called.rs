@@ -18,9 +18,10 @@ pub(crate) struct Called {
     pub(super) missing: BTreeMap<VaultId, u64>,
     /// Nodes that count as up, and did not answer.
     pub(super) silent: BTreeSet<NodeId>,
-    /// The smallest n of the stripes that other nodes report.
+    /// The smallest n of the stripes that other nodes report; 1 if one of them cannot be read.
     pub(super) narrowest: Option<u8>,
-    /// It is not certain that the missing stripes are still needed, or some wait to be revived.
+    /// It is not certain that the missing stripes are still needed, some wait to be revived, or silent nodes may have
+    /// the rest of one.
     pub(super) is_unconfirmed: bool,
     /// Holders knew no acknowledged stripes of these vaults that the rolls lacked.
     pub(super) is_sure: bool,

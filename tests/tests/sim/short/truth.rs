@@ -139,6 +139,24 @@ fn holders_that_are_wiped_right_after_a_commit_are_missed() {
 }
 
 #[test]
+fn a_loss_is_not_hidden_by_the_end_of_its_last_holder() {
+    for last in 0..4 {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (mut cluster, session) = with_vault(network, 4, "2+2").await;
+            let mut others = commit(&cluster, &session, "lost").await;
+            others.retain(|number| *number != last);
+            wipe(&mut cluster, &others).await;
+            all_say(&cluster, LOST).await;
+            // The page serves one result for seven seconds.
+            sleep(seconds(8)).await;
+            cluster.kill(last).await;
+            assert_eq!(overview(&cluster, others[0]).await["verdict"]["answer"], "unknown");
+            all_say(&cluster, "cannot be read").await;
+        });
+    }
+}
+
+#[test]
 fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_it_is_pruned() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 9, "2+2").await;
