@@ -217,8 +217,7 @@ impl Evidence {
 
     /// Adds the stripes that no holder reports. Returns the nodes that vouch for a holder of every other stripe.
     fn add_roll_calls(&mut self, members: &[Member], heard: &Heard<'_>, nodes: &Nodes<'_>) -> BTreeSet<NodeId> {
-        let (mut vouching, mut is_any_valid, mut is_any_void, mut is_any_missing) =
-            (BTreeSet::new(), false, false, false);
+        let (mut vouching, mut valid, mut alarmed, mut is_any_void) = (BTreeSet::new(), Vec::new(), Vec::new(), false);
         for member in members {
             let Some(call) = heard.get(&member.id).and_then(|status| status.roll_call.as_ref()) else { continue };
             let RollCall { age_ms, keepers, missing, awaited, covers_all, lags, .. } = call;
@@ -230,14 +229,15 @@ impl Evidence {
                 named(nodes, keepers).any(|(_, status)| status.is_some_and(|it| it.uptime_ms < *age_ms));
             let is_void = is_alarm_void || has_restarted || *age_ms == u64::MAX;
             is_any_void |= is_void;
-            is_any_missing |= is_alarm_void;
-            is_any_valid |= !is_void;
+            alarmed.extend(is_alarm_void.then(|| mark(&member.id.0)));
+            valid.extend((!is_void).then_some(keepers));
             if *covers_all && !lags && !is_void && named(nodes, keepers).all(|(_, status)| status.is_some()) {
                 vouching.insert(member.id);
             }
         }
-        self.counting |= is_any_void && !is_any_valid;
-        self.alarmed |= is_any_missing && !is_any_valid;
+        self.counting |= is_any_void && valid.is_empty();
+        // A call says nothing against its own keeper's alarm: that node may have lost the shard since.
+        self.alarmed |= alarmed.iter().any(|node| valid.iter().all(|keepers| keepers.contains(node)));
         vouching
     }
 
