@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
-use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId};
+use potluck_proto::id::{ChunkId, DeviceId, Digest, HeadId, StripeId};
 use potluck_proto::wire;
 
 pub(in crate::session) use self::guests::{FormerHeads, refuse_newer};
@@ -54,6 +54,8 @@ pub(in crate::session) struct Joined {
     pub(in crate::session) left_out: BTreeSet<HeadId>,
     /// Why a reader could not merge the head of an owner's device.
     pub(in crate::session) unread: Option<String>,
+    /// The owner's heads that a reader has skipped, each with a stripe that their merge lacks.
+    pub(in crate::session) unmerged: Vec<(HeadId, StripeId)>,
     /// The commits of guests that could not be merged.
     pub(in crate::session) unheard: Vec<Unheard>,
     pub(in crate::session) conflicts: Vec<Conflict>,
@@ -105,6 +107,12 @@ impl Session {
                 // A reader continues with the other heads.
                 (Err(error), Some(before)) if is_loss(&error) => {
                     *joined = before;
+                    if let SessionError::Read(
+                        ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. },
+                    ) = error
+                    {
+                        joined.unmerged.push((head.id(), stripe));
+                    }
                     unread.get_or_insert(error);
                 }
                 (Err(error), _) => return Err(error),

@@ -271,3 +271,39 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "{:?}", state.freshness);
     assert!(third.writer_within(PATIENCE).await.is_err(), "nobody writes as if it had never been");
 }
+
+#[tokio::test]
+async fn a_state_that_a_loss_keeps_from_being_merged_can_be_given_up() {
+    let setup = Setup::new().await;
+    setup.put("old").await;
+    let (lost, before) = (stripes(&setup.world), setup.replica(0));
+    // One side keeps the old tree of files, and the other has a new one.
+    let mut writer = setup.device.writer().await.unwrap();
+    writer.keep(&mut Draft::default(), Snapshot::default(), None).await.unwrap();
+    writer.commit().await.unwrap();
+    setup.device.cluster().settle().await;
+    let first = setup.replica(0);
+    (0..3).for_each(|index| setup.set_replica(index, before.clone()));
+    let (other, _home) = Setup::device(&setup.world, 9).await;
+    let mut writer = other.writer().await.unwrap();
+    writer.put_file("new".into(), Meta::default(), Cursor::new("new"), &Progress::default()).await.unwrap();
+    writer.commit().await.unwrap();
+    other.cluster().settle().await;
+    setup.set_replica(0, first);
+    setup.replicas_meet();
+    assert!(other.lost_state().await.unwrap().is_none());
+    for (_, fake) in setup.world.nodes.values() {
+        fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
+    }
+
+    let (device, _home) = Setup::device(&setup.world, 10).await;
+    let shown = device.state().await.unwrap();
+    assert!(shown.lacks_commits() && device.writer().await.is_err());
+    let lost = device.lost_state().await.unwrap().expect("there is a way on");
+    let mut writer = device.writer_without(&lost).await.unwrap();
+    assert_eq!((lost.away, writer.base().files), (0, shown.files));
+    let plan = device.plan_prune(writer.base(), 1.0).await.unwrap();
+    writer.let_go(&plan.losses).await.unwrap();
+    writer.prune(&plan, &Progress::default()).await.unwrap();
+    assert!(!device.state().await.unwrap().lacks_commits());
+}

@@ -1,4 +1,4 @@
-//! Lets a vault go on after the commit of an owner's head is lost.
+//! Lets a vault go on after the commit of an owner's head is lost, or a part of a tree that its merge needs.
 //!
 //! Only that commit leads to the files and snapshots of its state, so they go with it. Concurrent states and the
 //! snapshots that backup-only devices still offer are kept.
@@ -13,7 +13,7 @@ use crate::session::history::state::Heads;
 use crate::session::{Session, SessionError};
 use crate::vault::commit::{Commit, RootPointer};
 
-/// The newest states of a vault whose commits cannot be read.
+/// The newest states of a vault whose commits cannot be read, or not be merged.
 #[derive(Debug, Clone)]
 pub struct LostState {
     /// When the last of them was committed, milliseconds since 1970, by its writer's clock.
@@ -28,7 +28,7 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
     if matches!(read.stale, Some(Stale::TooFew { .. })) {
         return Ok(None);
     }
-    let (store, mut heads, mut commits) = (session.scratch(), Vec::new(), HashMap::new());
+    let (store, mut heads, mut commits, mut others) = (session.scratch(), Vec::new(), HashMap::new(), Vec::new());
     for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
         let root = RootPointer::open(keys, &head.root)?;
         match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
@@ -41,11 +41,20 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
                 commits.insert(root.pointer.into(), true);
                 heads.push(head);
             }
-            other => _ = other?,
+            other => others.push(other.map(|_| head)?),
         }
     }
+    let mut joined = Joined::default();
+    if others.len() > 1 {
+        session.join(&mut session.scratch(), &mut joined, &others).await?;
+    }
+    let (unmerged, lacking): (Vec<_>, Vec<_>) = joined.unmerged.into_iter().unzip();
+    heads.extend(others.into_iter().filter(|head| unmerged.contains(&head.id())));
     let Some(committed_ms) = heads.iter().map(|head| head.created_ms).max() else { return Ok(None) };
     let (away, is_passing) = session.who_may_have(&commits).await;
+    let missing = session.cluster().missing_among(&lacking).await;
+    let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
+    let away = away.max(session.with_those_called_lost(missing.silent).len());
     Ok((!is_passing).then_some(LostState { committed_ms, away, heads }))
 }
 
