@@ -7,7 +7,7 @@ mod offer;
 pub(in crate::session) mod tombstones;
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -54,8 +54,10 @@ pub(in crate::session) struct Joined {
     pub(in crate::session) left_out: BTreeSet<HeadId>,
     /// Why a reader could not merge the head of an owner's device.
     pub(in crate::session) unread: Option<String>,
-    /// The owner's heads that a reader has skipped, each with a stripe that their merge lacks.
-    pub(in crate::session) unmerged: Vec<(HeadId, StripeId)>,
+    /// The stripes that those merges lacked.
+    pub(in crate::session) lacking: Vec<StripeId>,
+    /// The user has accepted that loss: merges drop what they cannot read, and do without ancestors.
+    pub(in crate::session) salvages: bool,
     /// The commits of guests that could not be merged.
     pub(in crate::session) unheard: Vec<Unheard>,
     pub(in crate::session) conflicts: Vec<Conflict>,
@@ -111,7 +113,7 @@ impl Session {
                         ReadError::NotFound { stripe, .. } | ReadError::Unreadable { stripe, .. },
                     ) = error
                     {
-                        joined.unmerged.push((head.id(), stripe));
+                        joined.lacking.push(stripe);
                     }
                     unread.get_or_insert(error);
                 }
@@ -297,7 +299,7 @@ impl Joined {
     ) -> Result<Trees, SessionError> {
         let keys = &session.inner.keys;
         let (root, sweep) = (RootPointer::open(keys, &head.root)?, (head.sweep, head.sweep_hash));
-        let commit = Commit::load(store, keys, &root).await?;
+        let mut commit = Commit::load(store, keys, &root).await?;
         if commit.vector != head.vector {
             return Err(SessionError::Vault(VaultError::WrongId("a commit")));
         }
@@ -308,8 +310,15 @@ impl Joined {
         } else {
             // An ancestor that was pruned may be half deleted.
             let swept = self.sweep.0 > 0;
-            let [files, snapshots] = unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
-                .unwrap_or(ancestry::NONE);
+            let bases = if self.salvages {
+                for tree in [&mut self.files, &mut self.snapshots, &mut commit.files, &mut commit.snapshots] {
+                    *tree = remains(store, keys, tree).await?;
+                }
+                None
+            } else {
+                unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
+            };
+            let [files, snapshots] = bases.unwrap_or(ancestry::NONE);
             let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
             let history = History { tips, own: self.is_base.then(|| session.host()) };
             let conflicts = Some((&history, &mut self.conflicts));
@@ -333,6 +342,18 @@ impl Joined {
         }
         Ok(trees)
     }
+}
+
+/// A tree without its lost nodes.
+async fn remains<S: NodeStore + Send>(store: &mut S, keys: &VaultKeys, root: &Root) -> Result<Root, SessionError> {
+    let (mut walk, mut lost) = (tree::Walk::new(keys, root), HashSet::new());
+    while let Some(part) = walk.next(&*store).await.map_err(SessionError::from).transpose() {
+        if let Err(error) = part {
+            lost.insert(walk.skip().filter(|_| is_loss(&error)).ok_or(error)?.pointer);
+        }
+    }
+    let missing = tree::Missing::of(&*store, keys, root, &lost, &mut HashSet::new()).await?;
+    Ok(tree::without(store, keys, root, &missing).await?)
 }
 
 type Version<'a> = (&'a Root, &'a str, u64);

@@ -85,6 +85,8 @@ pub(in crate::session) struct Heads {
     pub(in crate::session) stale: Option<Stale>,
     pub(in crate::session) behind: bool,
     pub(in crate::session) rollback: Option<Rollback>,
+    /// See [`Joined::salvages`].
+    pub(in crate::session) salvages: bool,
 }
 
 impl Heads {
@@ -217,7 +219,7 @@ impl Session {
         let HeadsRead { mut heads, stale, behind } = read;
         let cluster = self.cluster_id();
         heads.retain(|head| head.vault() == self.vault_id() && head.cluster == cluster);
-        let heads = Heads { heads, stale, behind, rollback: None };
+        let heads = Heads { heads, stale, behind, rollback: None, salvages: false };
         Heads { rollback: heads.lack(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
@@ -232,7 +234,7 @@ impl Session {
 
     async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {
         let mut scratch = self.scratch();
-        let mut joined = Joined::default();
+        let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
         let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };

@@ -68,7 +68,7 @@ impl Session {
     pub(in crate::session) async fn recalled(&self, heads: Vec<SignedHead>) -> Result<State, SessionError> {
         // No replica was asked, and none is to be.
         let stale = Some(Stale::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
-        let state = self.state_of(&Heads { heads, stale, behind: false, rollback: None }).await?;
+        let state = self.state_of(&Heads { heads, stale, behind: false, rollback: None, salvages: false }).await?;
         Ok(State { freshness: Freshness::PossiblyStale(RECALLED.into()), ..state })
     }
 }

@@ -273,7 +273,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
 }
 
 #[tokio::test]
-async fn a_state_that_a_loss_keeps_from_being_merged_can_be_given_up() {
+async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() {
     let setup = Setup::new().await;
     setup.put("old").await;
     let (lost, before) = (stripes(&setup.world), setup.replica(0));
@@ -297,13 +297,11 @@ async fn a_state_that_a_loss_keeps_from_being_merged_can_be_given_up() {
     }
 
     let (device, _home) = Setup::device(&setup.world, 10).await;
-    let shown = device.state().await.unwrap();
-    assert!(shown.lacks_commits() && device.writer().await.is_err());
+    assert!(device.state().await.unwrap().lacks_commits() && device.writer().await.is_err());
     let lost = device.lost_state().await.unwrap().expect("there is a way on");
-    let mut writer = device.writer_without(&lost).await.unwrap();
-    assert_eq!((lost.away, writer.base().files), (0, shown.files));
+    let writer = device.writer_without(&lost).await.unwrap();
     let plan = device.plan_prune(writer.base(), 1.0).await.unwrap();
-    writer.let_go(&plan.losses).await.unwrap();
     writer.prune(&plan, &Progress::default()).await.unwrap();
-    assert!(!device.state().await.unwrap().lacks_commits());
+    let state = device.state().await.unwrap();
+    assert_eq!((state.lacks_commits(), state.files, device.snapshots(&state).await.unwrap().len()), (false, 2, 1));
 }

@@ -1,7 +1,7 @@
 //! Lets a vault go on after the commit of an owner's head is lost, or a part of a tree that its merge needs.
 //!
 //! Only that commit leads to the files and snapshots of its state, so they go with it. Concurrent states and the
-//! snapshots that backup-only devices still offer are kept.
+//! snapshots that backup-only devices still offer are kept. Of states that cannot be merged, all readable parts are.
 
 use std::collections::HashMap;
 
@@ -21,6 +21,8 @@ pub struct LostState {
     /// Nodes that may have it: those that do not answer, and those that were declared lost.
     pub away: usize,
     heads: Vec<SignedHead>,
+    /// A loss keeps the other heads from being merged.
+    blocks_merge: bool,
 }
 
 pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<LostState>, SessionError> {
@@ -48,25 +50,26 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
     if others.len() > 1 {
         session.join(&mut session.scratch(), &mut joined, &others).await?;
     }
-    let (unmerged, lacking): (Vec<_>, Vec<_>) = joined.unmerged.into_iter().unzip();
-    heads.extend(others.into_iter().filter(|head| unmerged.contains(&head.id())));
-    let Some(committed_ms) = heads.iter().map(|head| head.created_ms).max() else { return Ok(None) };
+    let (blocks_merge, lacking) = (!joined.lacking.is_empty(), joined.lacking);
+    let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
+    let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
     let (away, is_passing) = session.who_may_have(&commits).await;
     let missing = session.cluster().missing_among(&lacking).await;
     let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
     let away = away.max(session.with_those_called_lost(missing.silent).len());
-    Ok((!is_passing).then_some(LostState { committed_ms, away, heads }))
+    Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))
 }
 
 impl LostState {
     /// Gives up these heads, whatever they lead to.
     pub(super) fn of(heads: Vec<SignedHead>) -> Self {
-        Self { committed_ms: 0, away: 0, heads }
+        Self { committed_ms: 0, away: 0, heads, blocks_merge: false }
     }
 
     /// Takes the lost heads out of those to be merged.
     pub(in crate::session) fn leave_out(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
+        read.salvages = self.blocks_merge;
     }
 
     /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
@@ -77,6 +80,6 @@ impl LostState {
             joined.left_out.insert(head.id());
             joined.sweep = joined.sweep.max((head.sweep, head.sweep_hash));
         }
-        joined.mixed = true;
+        (joined.mixed, joined.salvages) = (true, false);
     }
 }

@@ -164,7 +164,8 @@ impl Session {
         let mut upload = Upload::new(Destination::of(self), signer, scheme)?;
         let mut own = self.own_lane(&heads.heads);
         own.splice(..0, former);
-        let (mut joined, dirty) = (Joined { is_base: true, ..Joined::default() }, !self.is_guest() && own.len() != 1);
+        let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
+        let dirty = !self.is_guest() && own.len() != 1;
         self.join(&mut upload, &mut joined, &own).await?;
         if self.is_guest() {
             self.follow_owners(&mut joined, &heads.heads).await;
