@@ -130,6 +130,9 @@ impl Evidence {
         // A node that has started among absent peers may have slept through anything, and a silent keeper may have had
         // the last shard of a stripe.
         let lacks_keeper = |call: &RollCall| named(&nodes, &call.keepers).any(|(_, status)| status.is_none());
+        // Only the homes of an unreadable stripe know who is left. The others may vouch for a keeper that has lost it.
+        let lacks_last = |call: &RollCall| call.narrowest == Some(1) && lacks_keeper(call);
+        let is_vouched = is_vouched && !heard.values().flat_map(|it| &it.roll_call).any(lacks_last);
         let is_in_doubt = |call: &RollCall| call.lags || lacks_keeper(call);
         let is_blind = !found.majority && heard.values().all(|it| it.roll_call.as_ref().is_some_and(is_in_doubt));
         if is_vouched && no_witnesses.len() == absent.len() {

@@ -224,6 +224,7 @@ fn roll_calls_tell_what_no_holder_can() {
         (called(one(&[2, 3], &[2, 3]), missing(&[7])), "Not known: machines have just found each other"),
         (called(one(&[], &[]), found.clone()).change([7], |it| it.roll_call = Some(missing(&[0]))), "Yes."),
         (called(one(&[], &[]), found.clone()).change([0], |it| it.roll_call = Some(missing(&[7]))), counting),
+        (called(one(&[], &[7]), found.clone()).change([1], |it| it.roll_call = Some(alone_on_h.clone())), hiding),
         (called(one(&[], &[]), found.clone()).change([0], |status| status.uptime_ms = 100), counting),
         (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),
         (called(narrow(&[6, 7]), found.clone()).change([0, 1], |status| status.roll_call = None), "Yes."),
