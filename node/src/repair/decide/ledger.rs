@@ -158,6 +158,13 @@ impl Ledger {
         self.locations.follow(&at.view.up, |node| at.view.gone(node) || excluded.contains(node), at.now)
     }
 
+    /// Takes in that this node has a live shard of a stripe. A read takes one out of the trash without a notice.
+    pub(crate) fn note_live(&mut self, at: &Situation<'_>, stripe: StripeId) {
+        if self.shortages.get(&stripe).is_some_and(|shortage| !shortage.was_live_here) {
+            self.agenda.add(stripe, at.now, Cause::Search);
+        }
+    }
+
     /// Takes in a node's lineage. A new one means that the node has lost its shards.
     pub fn heard(&mut self, at: &Situation<'_>, node: NodeId, lineage: &Bytes) {
         // A renewal leaves the first half as it is. It ends with the node's run, so one loss would count twice.
@@ -204,6 +211,7 @@ impl Ledger {
         let has_new_home = self.doubt_new_homes(&at.view, &stripe);
         let shortage = self.shortages.get(&stripe);
         let known = match shortage {
+            Some(_) if self.is_unsettled(&at.view, &stripe) => None,
             Some(shortage) => (shortage.recheck > at.now).then_some(shortage.judgement),
             None => self.locations.judge(&stripe, at.config.repair_lazy_after, at.now),
         };
@@ -283,6 +291,10 @@ impl Ledger {
     #[must_use]
     pub fn whom(&self, at: &Situation<'_>, stripe: &StripeId, scheme: Scheme, cause: Cause) -> BTreeSet<NodeId> {
         let doubted = self.locations.doubted(stripe);
+        // No news of a repair that is due: its leader may know a shard that this node has missed.
+        let is_left = |it: &Shortage| it.stays_due(at) && it.judgement.first != at.view.me;
+        let is_overdue = self.shortages.get(stripe).is_some_and(is_left) && doubted.iter().all(BTreeSet::is_empty);
+        let cause = if is_overdue { Cause::Search } else { cause };
         let mut nodes = match cause {
             _ if cause.searches() => at.nearby(stripe, scheme),
             Cause::Change if doubted.is_some() => BTreeSet::new(),

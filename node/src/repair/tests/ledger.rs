@@ -289,3 +289,41 @@ fn a_stand_in_that_misses_the_first_search_is_asked_again() {
     world.pass(&mut ledger);
     assert!(!ledger.has_short(), "it has asked {:?}", world.looks);
 }
+
+#[test]
+fn a_later_holder_finds_a_repair_that_nobody_has_told_it_of() {
+    let (mut world, mut ledger) = World::settled(12, 3);
+    world.held.remove(&4);
+    world.look(&mut ledger, Cause::Loss);
+    world.held.insert(9, 4);
+    for is_short in [true, false] {
+        world.now += world.config.survey_interval;
+        world.pass(&mut ledger);
+        assert_eq!(ledger.is_short(&STRIPE), is_short);
+    }
+}
+
+#[test]
+fn a_new_lineage_of_a_holder_ends_the_pause_of_a_short_stripe() {
+    let (mut world, mut ledger) = World::settled(6, 0);
+    world.held.retain(|place, _| *place < 5);
+    world.look(&mut ledger, Cause::Loss);
+    world.pass(&mut ledger);
+    assert_eq!(world.looks, []);
+    world.wiped.insert(2);
+    ledger.heard(&world.at(), world.walk[2], &world.lineage(2).unwrap());
+    world.pass(&mut ledger);
+    assert_eq!(ledger.locations.there(&STRIPE).count(), 5);
+}
+
+#[test]
+fn a_shard_that_has_left_the_trash_unannounced_is_counted() {
+    let (mut world, mut ledger) = World::settled(6, 5);
+    let mut answers = world.answers(&ledger, Cause::Search);
+    answers.stripes.get_mut(&STRIPE).unwrap().live.remove(&world.view.me);
+    ledger.assess(&world.at(), Cause::Search, answers);
+    assert!(ledger.is_short(&STRIPE));
+    ledger.note_live(&world.at(), STRIPE);
+    world.pass(&mut ledger);
+    assert!(!ledger.is_short(&STRIPE));
+}

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{GATHER, Survey};
 use crate::monitoring::overview::Counted;
 use crate::repair::decide::agenda::{BATCH, Cause};
-use crate::repair::decide::ledger::Margin;
+use crate::repair::decide::ledger::{Ledger, Margin};
 use crate::store::ShardState;
 
 /// The pause between two counts out of turn, for each shard held. It keeps their cost to a small part of one core.
@@ -130,8 +130,8 @@ impl Survey<'_> {
         let mut margin = Margin::new(&at.view);
         margin.is_changing = !self.ledger.follow(&at, BTreeMap::new()).is_empty();
         // An arrival stays in charge of its stripe until the ledger knows better.
-        let is_covered = |stripe: &StripeId, needs_look: bool| {
-            self.ledger.locations.scheme(stripe).is_some() && !(needs_look && self.ledger.is_short(stripe))
+        let is_covered = |ledger: &Ledger, stripe: &StripeId, needs_look: bool| {
+            ledger.locations.scheme(stripe).is_some() && !(needs_look && ledger.is_short(stripe))
         };
         let mut covered = core.overview.arrivals.all();
         let mut stripes = core.store.stripes(None, BATCH);
@@ -139,9 +139,11 @@ impl Survey<'_> {
             for stripe in stripes.iter().filter(|stripe| !core.sweeps.has_condemned(stripe)) {
                 let held = core.held(stripe);
                 let Some(live) = held.iter().find(|held| held.state == ShardState::Live) else { continue };
-                if core.overview.arrivals.needs_look(stripe).is_some_and(|needs_look| !is_covered(stripe, needs_look)) {
+                let needs_look = core.overview.arrivals.needs_look(stripe);
+                if needs_look.is_some_and(|needs_look| !is_covered(&self.ledger, stripe, needs_look)) {
                     covered.remove(stripe);
                 } else if !core.sweeps.is_waiting(stripe, &held) {
+                    self.ledger.note_live(&at, *stripe);
                     // What only a delay keeps is deleted. A recode leaves its weak copies so, for weeks.
                     self.ledger.weigh(&at, stripe, live, core.endings.is_ending(&held), &mut margin);
                 }

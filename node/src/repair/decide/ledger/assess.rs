@@ -32,6 +32,8 @@ pub(super) struct Shortage {
     pub(super) doubled: usize,
     /// Its put was not acknowledged, so nobody would miss it.
     pub(super) is_left_over: bool,
+    /// This node had a shard outside its trash.
+    pub(super) was_live_here: bool,
     pub(super) asked: Instant,
     /// The first pass after this time asks about the stripe again.
     pub(super) recheck: Instant,
@@ -53,6 +55,11 @@ impl Shortage {
     /// Whether its grace period is over, and no failure has paused its repair.
     pub(super) fn is_due(&self) -> bool {
         self.ready.is_some() && self.retry.is_none()
+    }
+
+    /// Whether it has been due for longer than the time between two passes.
+    pub(super) fn stays_due(&self, at: &Situation<'_>) -> bool {
+        self.is_due() && self.ready.is_some_and(|ready| at.now - ready > at.config.survey_interval)
     }
 
     /// Whether the stripe is in danger, or its repair is stuck for lack of nodes.
@@ -265,6 +272,7 @@ impl Ledger {
             judgement,
             doubled: (plan.reachable + plan.missing).saturating_sub(census.scheme.n()),
             is_left_over: case.is_left_over,
+            was_live_here: shards(&census.live).any(|(node, _)| node == look.at.view.me),
             asked: now,
             recheck: planned.unwrap_or(now + grace::recheck(now - since, config.survey_interval)),
             bytes: if is_first && !plan.steps.is_empty() { case.cost() } else { 0 },
