@@ -153,8 +153,10 @@ impl Oracle {
         let (&[way], false) = (&ways[..], is_unseen) else { return Vec::new() };
         let new =
             way.iter().filter_map(|id| self.disks.stripes.get(id)).filter(|new| new.header.created_ms >= since_ms);
-        // A recode may have moved chunks meanwhile. The commit is the writer's last stripe.
-        let writer = new.clone().max_by_key(|new| new.header.created_ms).map(|last| last.header.device.device());
+        // A recode may have moved chunks meanwhile. The commit is the writer's last stripe, unless the owner has
+        // adopted a guest's snapshot already.
+        let last = new.clone().max_by_key(|new| (new.header.device.guest_number().is_some(), new.header.created_ms));
+        let writer = last.map(|last| last.header.device.device());
         let own = new.filter(|new| Some(new.header.device.device()) == writer);
         own.map(|stripe| (stripe.header.scheme, stripe.spare(Count::AtBest(since)))).collect()
     }
