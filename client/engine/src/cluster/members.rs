@@ -375,12 +375,15 @@ impl Cluster {
         // Prefer nodes that seem up, and among them those that need no go-between.
         let is_near = |node: &NodeId| self.members().state.lock().shortcuts_to(*node).next().is_some();
         nodes.sort_by_cached_key(|node| (!view.up.contains(node), !is_near(node), view.table.way(node).is_hidden()));
+        let mut given_up: Vec<NodeId> =
+            view.table.electors().filter(|node| !nodes.contains(node)).take(AT_ONCE).collect();
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
+        let exchange = |node| async move { (node, self.exchange(node).await) };
         let mut ask = |count: usize, exchanges: &mut FuturesUnordered<_>, pending: &mut BTreeSet<NodeId>| {
             for node in nodes.by_ref().take(count) {
                 pending.insert(node);
-                exchanges.push(async move { (node, self.exchange(node).await) });
+                exchanges.push(exchange(node));
             }
         };
         let mut exchanges = FuturesUnordered::new();
@@ -391,6 +394,10 @@ impl Cluster {
         let begun = Instant::now();
         let stop = begun + TRYING;
         loop {
+            // A node that was voted lost may be back, and may be the only one with an open port.
+            if answers.is_empty() && !revoked && tried >= known && (exchanges.is_empty() || begun.elapsed() >= HEDGE) {
+                exchanges.extend(given_up.drain(..).map(exchange));
+            }
             let until = patience.unwrap_or(hedge);
             let next = match tokio::time::timeout_at(until, exchanges.next()).await {
                 Ok(next) => next,
