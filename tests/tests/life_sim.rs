@@ -110,12 +110,6 @@ fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {
     assert_eq!(life::live(&Script::draw(69_002_644)).unwrap().faults, []);
 }
 
-/// In this life the founder sleeps for two weeks, and the last open node that a device counts on dies meanwhile.
-#[test]
-fn a_device_finds_the_cluster_through_a_node_that_was_voted_lost() {
-    assert_eq!(life::live(&Script::draw(70_006_502)).unwrap().faults, []);
-}
-
 /// `POTLUCK_MONTHS=12` makes it a year.
 #[test]
 fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {

@@ -630,3 +630,21 @@ fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
         cluster.until("the node follows the sweep", seconds(300), follows).await.unwrap();
     });
 }
+
+#[test]
+fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.grow(4, 4).await.unwrap();
+        let session = vaults::create(&mut cluster, "1+1".parse().unwrap()).await.unwrap();
+        cluster.stop(0).await;
+        let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.core().membership.view().ring.len() == 3);
+        cluster.until("the sleeper is voted lost", seconds(600), is_voted_lost).await.unwrap();
+        assert_eq!(session.cluster().connect().await.unwrap().holders().len(), 3);
+        for number in 1..4 {
+            cluster.kill(number).await;
+        }
+        cluster.start(0).await.unwrap();
+        session.cluster().connect().await.unwrap();
+    });
+}
