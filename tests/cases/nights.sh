@@ -74,7 +74,7 @@ case_a_vault_goes_on_after_its_newest_state_is_lost() {
     says 'newest state is lost'
     eventually ends 9 potluck status --data node1
     ends 5 potluck prune --accept-loss files,snapshots,commits
-    says 'nothing was pruned.*accept-loss state'
+    says 'nothing was pruned.*give up ALL files.*accept-loss state'
     eventually potluck prune --accept-loss state
     silent potluck ls
     potluck vault scheme auto

@@ -24,7 +24,7 @@ fn after_task(error: &TaskError) -> String {
         TaskError::AmbiguousId(_) => ": give more digits".into(),
         TaskError::KeepsNothing { .. } => ". Add --keep-last 1, or name the snapshots by their ids".into(),
         TaskError::Behind => ". If the nodes are gone for good, add --accept-loss".into(),
-        TaskError::LostState { absent, .. } => format!(". {}", lost_state_advice(*absent)),
+        TaskError::LostState { absent, is_partial, .. } => format!(". {}", lost_state_advice(*absent, *is_partial)),
         TaskError::LossPassed => ", run the same command again".into(),
         TaskError::Losses { accept, absent } => format!(
             ". {}. If it is gone for good, continue without these files with 'potluck prune --accept-loss {}'",
@@ -41,9 +41,13 @@ fn after_task(error: &TaskError) -> String {
 }
 
 /// How to go on when the newest state cannot be read.
-pub(super) fn lost_state_advice(absent: Absent) -> String {
+pub(super) fn lost_state_advice(absent: Absent, is_partial: bool) -> String {
     let way = match absent {
         Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
+        _ if is_partial => format!(
+            "If it is gone for good, keep all that can still be read with 'potluck prune --accept-loss {STATE}'. \
+             Removed files may return"
+        ),
         _ => format!(
             "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
              'potluck prune --accept-loss {STATE}'"

@@ -63,7 +63,7 @@ pub enum TaskError {
     Behind,
     /// The state that was committed at `committed_ms` is out of reach. The `absent` nodes may have it.
     #[error("nothing was pruned: the vault's newest state, of {}, cannot be read", human::date(*committed_ms))]
-    LostState { committed_ms: u64, absent: Absent },
+    LostState { committed_ms: u64, absent: Absent, is_partial: bool },
     /// Some data was unreadable while the prune was planned, and is back.
     #[error("some of that can be read by now: nothing was pruned")]
     LossPassed,

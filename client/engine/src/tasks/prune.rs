@@ -219,7 +219,7 @@ async fn begin(
     let Some(lost) = session.lost_state().await? else { return Err(error.into()) };
     let absent = Absent::of(session, lost.away);
     if matches!(absent, Absent::Silent(_)) || !options.accepts(STATE) {
-        return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent });
+        return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
     }
     Ok((waiting(observer, "the vault's other states", session.writer_without(&lost)).await?, true))
 }

@@ -164,7 +164,8 @@ async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State
     if state.as_ref().map_or(true, State::lacks_commits)
         && let Ok(Some(lost)) = session.lost_state().await
     {
-        let (when, advice) = (human::date(lost.committed_ms), lost_state_advice(Absent::of(session, lost.away)));
+        let advice = lost_state_advice(Absent::of(session, lost.away), lost.is_partial());
+        let when = human::date(lost.committed_ms);
         context.screen.warn(format!("the vault's newest state, of {when}, cannot be read. {advice}"));
     }
     state

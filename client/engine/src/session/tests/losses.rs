@@ -299,6 +299,7 @@ async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() 
     let (device, _home) = Setup::device(&setup.world, 10).await;
     assert!(device.state().await.unwrap().lacks_commits() && device.writer().await.is_err());
     let lost = device.lost_state().await.unwrap().expect("there is a way on");
+    assert!(lost.is_partial());
     let writer = device.writer_without(&lost).await.unwrap();
     let plan = device.plan_prune(writer.base(), 1.0).await.unwrap();
     writer.prune(&plan, &Progress::default()).await.unwrap();

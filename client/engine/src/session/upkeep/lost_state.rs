@@ -66,6 +66,12 @@ impl LostState {
         Self { committed_ms: 0, away: 0, heads, blocks_merge: false }
     }
 
+    /// Whether the loss only keeps states from being merged, so that accepting it keeps all that can be read.
+    #[must_use]
+    pub fn is_partial(&self) -> bool {
+        self.heads.is_empty()
+    }
+
     /// Takes the lost heads out of those to be merged.
     pub(in crate::session) fn leave_out(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
