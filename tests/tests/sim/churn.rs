@@ -7,14 +7,16 @@ use potluck_proto::stripe::Scheme;
 use potluck_tests::churn::{self, Churn, Weather};
 use potluck_tests::sim::{self, NetConfig};
 
+/// With this seed, every kind of event happens within a stormy quarter of an hour.
+const EVENTFUL: u64 = 7;
+
 /// Runs `POTLUCK_CHURN_SEEDS` seeds, starting at `POTLUCK_SIM_SEED`, one on each core. `POTLUCK_CHURN_WEEKS` runs that
 /// many weeks with default settings instead: see `tests/soak`.
 #[test]
 fn some_are_always_away_and_nothing_is_lost() {
     let given = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
     let (soak, weeks): (Option<u64>, _) = (given("POTLUCK_CHURN_SEEDS"), given("POTLUCK_CHURN_WEEKS"));
-    // With this seed, every kind of event happens within a quarter of an hour.
-    let first = sim::seed(7);
+    let first = sim::seed(EVENTFUL);
     let seeds = first..first + soak.unwrap_or(1);
     let next = AtomicU64::new(seeds.start);
     let cores = std::thread::available_parallelism().unwrap().get() as u64;
@@ -65,7 +67,7 @@ fn one_seed(seed: u64, churn: Churn) {
         within(report.rebuilt, report.lost + report.asleep) && within(report.moved, report.misplaced),
         "{report:?}"
     );
-    if stormy {
+    if stormy && seed == EVENTFUL {
         assert!(
             report.blows >= churn::BLOWS && report.deaths > 1 && report.lost > 0 && report.joined > 0,
             "{report:?}"

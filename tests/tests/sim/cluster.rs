@@ -666,3 +666,21 @@ fn a_node_says_that_it_has_left_only_when_others_know() {
         assert!(known.count() >= 3);
     });
 }
+
+#[test]
+fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.grow(4, 4).await.unwrap();
+        let session = vaults::create(&mut cluster, "1+1".parse().unwrap()).await.unwrap();
+        cluster.stop(0).await;
+        let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.core().membership.view().ring.len() == 3);
+        cluster.until("the sleeper is voted lost", seconds(600), is_voted_lost).await.unwrap();
+        assert_eq!(session.cluster().connect().await.unwrap().holders().len(), 3);
+        for number in 1..4 {
+            cluster.kill(number).await;
+        }
+        cluster.start(0).await.unwrap();
+        session.cluster().connect().await.unwrap();
+    });
+}

@@ -357,13 +357,17 @@ fn upgrades_break_nothing() {
 #[test]
 fn a_yes_is_true() {
     let mut tally = Tally::default();
-    for seed in [0, 3, 4, 8].map(|more| sim::seed(1) + more) {
+    let is_enough = |tally: &Tally| tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2;
+    for (lived, seed) in [0, 3, 4].into_iter().chain(8..20).map(|more| sim::seed(1) + more).enumerate() {
+        if lived >= 4 && is_enough(&tally) {
+            break;
+        }
         let report = life::live(&Script::draw(seed)).unwrap();
         let faults: Vec<String> = report.faults.iter().map(ToString::to_string).collect();
         assert!(faults.is_empty(), "POTLUCK_SIM_SEED={seed} tests/soak life 1\n{}", faults.join("\n"));
         tally.add(&report.tally);
     }
-    assert!(tally.compared > 10 && tally.exact > 20 && tally.blows.len() > 2, "too little has happened: {tally}");
+    assert!(is_enough(&tally), "too little has happened: {tally}");
 }
 
 /// `theft.rs` has the thief with an altered program.

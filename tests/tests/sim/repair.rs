@@ -629,11 +629,12 @@ fn a_starting_node_asks_only_likely_holders() {
         cluster.stop(homes[3]).await;
         cluster.settled(seconds(120)).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
-        // The next node of the walk is a likely stand-in for the sleeper.
+        // The node that fills the sleeper's place, with an eye to zones, is a likely holder too.
         let view = cluster.node(homes[0]).unwrap().core().membership.view();
-        let next = view.ring.walk_stripe(&stripe, scheme()).iter().nth(scheme().n()).unwrap();
+        let likely = view.ring.walk_stripe(&stripe, scheme()).among(view.present()).take(scheme().n());
         let strangers: Vec<usize> =
-            (0..16).filter(|number| !homes.contains(number) && cluster.id(*number) != next).collect();
+            (0..16).filter(|number| !homes.contains(number) && !likely.contains(&cluster.id(*number))).collect();
+        assert_eq!(strangers.len(), 16 - scheme().n() - 1);
         let before = asked(&cluster, strangers.iter().copied());
         cluster.stop(homes[0]).await;
         cluster.start(homes[0]).await.unwrap();

@@ -190,9 +190,13 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
             for number in &holders[..dead] {
                 cluster.kill(*number).await;
             }
-            for _ in 0..5 {
-                says(&cluster, others[0], "Not known: some data", &["yes", "careful"]).await;
-                tokio::time::sleep(seconds(8)).await;
+            for second in 0..45 {
+                let verdict = &overview(&cluster, others[0]).await["verdict"];
+                let text = verdict["text"].as_str().unwrap();
+                let doubt = if second < 15 { "Not known" } else { "Not known: some data" };
+                // No is true as well, if some node has seen the stripe whole.
+                assert!(text.starts_with(doubt) || verdict["answer"] == "no", "seed {}: {verdict}", seed());
+                tokio::time::sleep(seconds(1)).await;
             }
         });
     }

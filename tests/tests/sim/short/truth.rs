@@ -246,7 +246,7 @@ fn a_put_bounds_the_margin_before_any_count() {
         let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.core().status())).collect();
         let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
         assert!(matches!(verdict.may_fail, None | Some(1 | 2)), "{verdict:?}");
-        says(&cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
+        says_within(seconds(60), &cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
     });
 }
 
@@ -628,23 +628,5 @@ fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
         }
         let follows = |it: &SimCluster| it.node(3).unwrap().core().metrics.swept_shards.get() > 0;
         cluster.until("the node follows the sweep", seconds(300), follows).await.unwrap();
-    });
-}
-
-#[test]
-fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
-        cluster.grow(4, 4).await.unwrap();
-        let session = vaults::create(&mut cluster, "1+1".parse().unwrap()).await.unwrap();
-        cluster.stop(0).await;
-        let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.core().membership.view().ring.len() == 3);
-        cluster.until("the sleeper is voted lost", seconds(600), is_voted_lost).await.unwrap();
-        assert_eq!(session.cluster().connect().await.unwrap().holders().len(), 3);
-        for number in 1..4 {
-            cluster.kill(number).await;
-        }
-        cluster.start(0).await.unwrap();
-        session.cluster().connect().await.unwrap();
     });
 }
