@@ -356,8 +356,15 @@ fn holds(file: &Path, sheet: &RecoverySheet) -> bool {
 
 /// Advice if the node that `join` has set up here does not run.
 pub(super) fn node_doubt(context: &Context<'_>) -> Option<String> {
-    let is_stopped = OwnNode::find(host(context), None).is_ok_and(|node| node.is_stopped());
-    is_stopped.then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
+    let node = OwnNode::find(host(context), None).ok()?;
+    if let Some(folder) = node.missing_folder() {
+        return Some(format!(
+            "the folder of this machine's own node is gone: {}. Connect its disk, or ask for a new token and give it \
+             to 'potluck join'",
+            folder.display()
+        ));
+    }
+    node.is_stopped().then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
 }
 
 fn page(about: &About) -> Option<String> {

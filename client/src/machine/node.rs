@@ -202,6 +202,13 @@ impl<'a> OwnNode<'a> {
         self.is_set_up() && !runs()
     }
 
+    /// The folder of a node that was set up here and has not left, if that folder is gone.
+    pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
+        let folder = if self.is_meant { self.data.clone() } else { self.home.join(OWN) };
+        let was_set_up = self.is_meant || self.home.join(PID).exists();
+        (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
+    }
+
     pub(super) fn is_set_up(&self) -> bool {
         self.is_meant && self.data.exists()
     }
