@@ -100,7 +100,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if let Some(backups) = &status.backups {
         backups::add_to(backups, &mut table, now_ms);
     } else if status.vault.is_some() {
-        table.fact("last backup", "not known: the vault cannot be read now");
+        table.fact("last backup", "not known just now: try 'potluck snapshots'");
     }
     if let Some(ms) = status.changed_ms().filter(|_| status.last_backup().is_none()) {
         table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
