@@ -72,8 +72,9 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         let found = paper.recover(context, folder, protection(&passphrase)).await;
         if matches!(found, Err(SessionError::Join(JoinError::Unreachable { .. }))) {
             context.screen.warn(
-                "--at needs a member whose port is open, or a machine in this house. On a friend's \
-                 machine, 'potluck cluster status' lists them as 'open'",
+                "a machine that has moved or was set up anew is found with --at ADDRESS. That needs a member whose \
+                 port is open, or a machine in this house. On a friend's machine, 'potluck cluster status' lists \
+                 them as 'open'",
             );
         }
         let (session, recovered) = found?;
