@@ -629,7 +629,7 @@ fn a_starting_node_asks_only_likely_holders() {
         cluster.stop(homes[3]).await;
         cluster.settled(seconds(120)).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
-        // The node that fills the sleeper's place, with an eye to zones, is a likely holder too.
+        // The sleeper's stand-in, which depends on the zones, is a likely holder too.
         let view = cluster.node(homes[0]).unwrap().core().membership.view();
         let likely = view.ring.walk_stripe(&stripe, scheme()).among(view.present()).take(scheme().n());
         let strangers: Vec<usize> =

@@ -31,7 +31,8 @@ pub(crate) struct Prune {
     max_unused: u8,
     /// Prune even if too many nodes were lost at once and unknown commits may come back; this also ends the warnings
     /// about that loss. With a snapshot's ID, 'files' or 'snapshots': give up the unreadable parts of that. With
-    /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all
+    /// 'state': give up ALL files and snapshots, if the newest state cannot be read at all; if a loss only blocks a
+    /// merge, all that can be read stays
     #[arg(long, value_name = "ID", num_args = 0..=1, default_missing_value = COMMITS, value_delimiter = ',')]
     accept_loss: Vec<String>,
     /// In a locked vault: do not wait for the delay, and give up the history. It needs the vault's words
