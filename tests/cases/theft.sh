@@ -315,7 +315,7 @@ case_without_the_sheet_a_locked_machine_can_still_move_out() {
     same "$(potluck dump --vault new latest "$here/f/a")" 1
 }
 
-case_a_released_program_asks_for_an_upgrade_and_prunes_nothing() {
+case_a_released_program_uses_a_locked_vault_or_asks_for_an_upgrade() {
     local states=("$cases"/../../../shared/released/*/potluck.xz) state
     [ -e "${states[0]}" ] || skip "needs the released programs"
     vault
@@ -327,9 +327,20 @@ case_a_released_program_asks_for_an_upgrade_and_prunes_nothing() {
         ./old backup f
         as other ./old vault recover --sheet other.txt --no-passphrase
         potluck vault lock --words other.txt
-        ends 6 as other ./old prune --accept-loss
-        says 'newer'
-        ends 6 as other ./old backup f
+        case $(./old --version) in
+        'potluck 0.'[12].*)
+            ends 6 as other ./old prune --accept-loss
+            says 'newer'
+            ends 6 as other ./old backup f
+            same "$(as other count snapshots)" 1
+            ;;
+        *)
+            as other ./old backup f
+            as other ./old prune
+            same "$(as other ./old dump latest "$here/f/a")" 1
+            same "$(as other count snapshots)" 2
+            ;;
+        esac
         same "$(as other potluck dump latest "$here/f/a")" 1
     done
 }
