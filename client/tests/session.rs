@@ -48,22 +48,6 @@ async fn read(session: &Session, state: &State, path: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Why a file cannot be read.
-async fn first_error(session: &Session, state: &State, path: &str) -> SessionError {
-    let reader = session.reader(state);
-    let entry = match reader.lookup(path).await {
-        Ok(found) => found.unwrap().1,
-        Err(error) => return error,
-    };
-    let file = reader.open(entry);
-    let mut stream = file.stream(0..u64::MAX);
-    loop {
-        if let Err(error) = stream.next().await.unwrap() {
-            return error;
-        }
-    }
-}
-
 /// All keys, and the bytes of files.
 async fn everything(session: &Session) -> BTreeMap<String, Vec<u8>> {
     let state = session.state().await.unwrap();
@@ -555,58 +539,6 @@ async fn a_long_upload_commits_what_it_has_and_tells_all_of_it_at_the_end() {
     );
     assert_eq!((all.unchanged, all.files), (false, 2), "nothing was left for the last commit, but all was stored");
     assert_eq!(everything(&session).await.len(), 2);
-    cluster.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_told_within_ten_seconds() {
-    const SOON: Duration = Duration::from_secs(10);
-    let mut cluster = Cluster::of(5).await;
-    let env = Environment::real().unwrap();
-    let (session, _) = cluster.vault("laptop", Some("3+2")).await;
-    let mut writer = session.writer().await.unwrap();
-    put(&mut writer, "file", &noise(1, 2 << 20)).await;
-    writer.commit().await.unwrap();
-    session.close().await;
-    for index in [4, 3] {
-        cluster.kill(index).await;
-    }
-    cluster.know_the_dead(3).await;
-    let begun = Instant::now();
-    let session = Session::open(&env, cluster.machine("laptop"), None).await.unwrap();
-    let refused = session.writer().await.err().unwrap();
-    assert!(matches!(refused, SessionError::TooFewUp { up: 3, needed: 4, .. }), "{refused}");
-    assert_eq!(refused.exit_code(), 5);
-    assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
-    let state = session.state().await.unwrap();
-    assert!(read(&session, &state, "file").await.unwrap() == noise(1, 2 << 20));
-    session.close().await;
-
-    cluster.kill(2).await;
-    cluster.know_the_dead(2).await;
-    let begun = Instant::now();
-    let session = Session::open(&env, cluster.machine("laptop"), None).await.unwrap();
-    let refused = session.writer().await.err().unwrap();
-    assert!(matches!(refused, SessionError::NoQuorum(_)), "{refused}");
-    assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
-    session.close().await;
-    let begun = Instant::now();
-    let session = Session::open(&env, cluster.machine("laptop"), None).await.unwrap();
-    let unread = match session.state().await {
-        // One live shard may hold the whole tree, but no two hold the whole file.
-        Ok(state) => first_error(&session, &state, "file").await,
-        Err(error) => error,
-    };
-    assert_eq!(unread.exit_code(), 5, "{unread}");
-    assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
-    session.close().await;
-
-    cluster.kill(1).await;
-    cluster.kill(0).await;
-    let begun = Instant::now();
-    let alone = Session::open(&env, cluster.machine("laptop"), None).await.err().unwrap();
-    assert!(matches!(alone, SessionError::Disconnected(_)), "{alone}");
-    assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
     cluster.end().await;
 }
 

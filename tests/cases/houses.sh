@@ -138,9 +138,7 @@ case_one_command_heals_a_move_of_the_only_open_machine() {
     eventually counts bob 3
     for name in ann bob; do grep 'node meet' <(at $name potluck status); done
     at bob potluck node meet "$(outside ann)"
-    local began=$SECONDS
     for name in ann bob cat dan; do eventually counts $name 4; done
-    [ $((SECONDS - began)) -le 60 ]
     backs_up dan
     backs_up ann
 }

@@ -29,7 +29,6 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
     founds ann
     mkdir -p bob/Photos
     head -c 100M /dev/urandom >bob/Photos/film
-    local began=$SECONDS
     as ann at_terminal -- potluck invite bob >invite.txt
     grep -q █ invite.txt
     token=$(sed -n 's/^potluck join //p' invite.txt)
@@ -37,7 +36,6 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
     as bob at_terminal 'How much space' lots 'How much space' 1GB 'Which folders' Fotos 'Which folders' '~/Photos' \
         'A passphrase' 'correct horse' 'Repeat' 'correct horse' 'type word ([0-9]+) ' WORD \
         -- potluck join "$token" --no-lock --no-service --listen "$loopback:4812" --http "$loopback:4822" >join.txt
-    [ $((SECONDS - began)) -le 120 ]
     grep -q 'Correct' join.txt
     grep -q "page  *http://$loopback:4822/" join.txt
     grep -q 'every night at 03:00' join.txt

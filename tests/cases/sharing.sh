@@ -24,6 +24,7 @@ shows() { same "$(cd m && grep -r '' | sed -E 's/ \(conflict [^)]+\)/!/' | sort 
 
 has_mode() { same "$(stat -c %a "$1")" "$2"; }
 
+# The engine's tests of a volume check how soon, in virtual time.
 case_changes_of_others_appear_within_the_refresh_time() {
     vault
     echo 1 | tee f/b >f/c
@@ -40,10 +41,8 @@ case_changes_of_others_appear_within_the_refresh_time() {
     mv n/b n/d/
     chmod 600 n/c
     other potluck mount --flush n
-    SECONDS=0
     eventually shows a:2 c:1 d/b:1
     eventually has_mode m/c 600
-    [ $SECONDS -le 5 ]
 }
 
 case_open_files_keep_what_they_opened() {

@@ -47,14 +47,13 @@ PYTHON
     wait $!
 }
 
+# The engine's tests of a volume check how soon, in virtual time.
 case_an_open_file_is_uploaded_seconds_after_its_last_write() {
     vault
     mounted m
     exec 3>m/a
     echo 1 >&3
-    SECONDS=0
     eventually stored a 1
-    [ $SECONDS -lt 15 ]
 }
 
 # The bytes that the node has read from its disk and written to it.
@@ -408,8 +407,8 @@ case_a_program_that_waits_ends_with_a_signal() {
         eventually waiting m "5242880,\"path\":\"$signal\""
         eventually grep -q request_wait_answer /proc/$!/wchan
         kill -$signal $!
-        SECONDS=0
         wait $! || true
-        [ $SECONDS -le 2 ]
+        # The program has ended before the upload, which takes 100 s at that rate.
+        waiting m "5242880,\"path\":\"$signal\""
     done
 }

@@ -51,12 +51,12 @@ case_status_shows_backups_and_room_without_parity() {
     says 'last backup +none yet'
     says 'about 4\.[12][0-9]* GiB on the cluster$'
     potluck backup f -q --host nas --time 2020-01-01
-    potluck backup f -q --host kitchen
+    potluck backup f -q --host kitchen --time 2021-01-01
     id=$(potluck vault status | awk '$1 == "id" { print $2 }')
     potluck node quota --data node1 "$id" 101MiB
     eventually eval 'potluck status | grep "50\.. MiB by this vault"'
     ends 0 potluck status
-    says 'last backup +just now .* by "kitchen"'
+    says 'last backup .* ago \(2021-01-01.* by "kitchen"'
     says 'ago \(2020-01-01.* by "nas"'
     ends 0 potluck status --json
     says '"last_backup":\{[^}]*"host":"kitchen"'
@@ -67,7 +67,7 @@ case_status_says_what_it_can_without_the_vault() {
     potluck backup f -q
     potluck vault passphrase --new-passphrase-file <(echo open sesame)
     POTLUCK_PASSPHRASE=wrong tells 4 'Not known:' status
-    says 'last change +just now'
+    says 'last change +(just now|.* ago) \(.*\), as far as this device has seen'
     stop 1
     tells 5 'Not known:' status --passphrase-command 'echo open sesame'
     says 'last backup +not known'

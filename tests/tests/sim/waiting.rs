@@ -5,19 +5,22 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::time::Duration;
 
-use potluck::session::{Committed, Draft, Meta, Progress, Session};
+use potluck::session::{Committed, Draft, Meta, Progress, Session, SessionError};
 use potluck::vault::keyfile::Protection;
 use potluck::vault::path;
 use potluck::vault::snapshot::Snapshot;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{compare, noise, store};
+use potluck_tests::vaults::{compare, noise, read, store};
 use tokio::time::Instant;
 
 use crate::seed;
 
 /// Virtual time after which a scenario has failed.
 const LIMIT: Duration = Duration::from_secs(3600);
+
+/// How long a command may take to say that it cannot be done.
+const SOON: Duration = Duration::from_secs(10);
 
 /// Each command opens the vault, does one thing, and exits.
 const COMMANDS: [&str; 4] = ["put", "backup", "ls", "room"];
@@ -129,6 +132,57 @@ fn commands_around_a_death(seed: u64) {
             session.cluster().status_for_verdict().await;
             assert!(begun.elapsed() < Duration::from_millis(most), "{:?}", begun.elapsed());
         }
+    });
+}
+
+/// Opens the vault, and returns the error with which `command` fails within ten seconds.
+async fn refusal(device: &Device, command: impl AsyncFnOnce(&Session) -> anyhow::Result<()>) -> SessionError {
+    let begun = Instant::now();
+    let session = open(device).await;
+    let error = command(&session).await.unwrap_err();
+    assert!(begun.elapsed() < SOON, "{:?}: {error}", begun.elapsed());
+    session.close().await;
+    error.downcast().unwrap()
+}
+
+#[test]
+fn what_cannot_be_is_told_within_ten_seconds() {
+    let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
+    sim::run(seed(), config, LIMIT, |network| async move {
+        let (mut cluster, device) = founded(network, seed(), 5, "3+2").await;
+        let (session, bytes) = (open(&device).await, noise(1, 2 << 20));
+        put(&session, bytes.clone()).await;
+        session.close().await;
+        let write = async |session: &Session| Ok(session.writer().await.map(drop)?);
+        let get = async |session: &Session| {
+            assert!(read(&session.reader(&session.state().await?), "file").await?.as_ref() == Some(&bytes));
+            Ok(())
+        };
+
+        cluster.kill(4).await;
+        cluster.kill(3).await;
+        cluster.settled(Duration::from_secs(300)).await.unwrap();
+        let refused = refusal(&device, write).await;
+        assert!(matches!(refused, SessionError::TooFewUp { up: 3, needed: 4, .. }), "{refused}");
+        assert_eq!(refused.exit_code(), 5);
+        let session = open(&device).await;
+        get(&session).await.unwrap();
+        session.close().await;
+
+        cluster.kill(2).await;
+        cluster.settled(Duration::from_secs(300)).await.unwrap();
+        let refused = refusal(&device, write).await;
+        assert!(matches!(refused, SessionError::NoQuorum(_)), "{refused}");
+        // One live shard may hold the whole tree, but no two hold the whole file.
+        let unread = refusal(&device, get).await;
+        assert_eq!(unread.exit_code(), 5, "{unread}");
+
+        cluster.kill(1).await;
+        cluster.kill(0).await;
+        let begun = Instant::now();
+        let alone = Session::open(&device.environment, device.folder.clone(), None).await.err().unwrap();
+        assert!(matches!(alone, SessionError::Disconnected(_)), "{alone}");
+        assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
     });
 }
 

@@ -216,6 +216,14 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_upload_is_due_seconds_after_the_last_write_to_an_open_file() {
+    let setup = Setup::new().await;
+    let mount = volume_of(&setup.device).await;
+    mount.write("file", 0, b"open").await;
+    tokio::time::timeout(Duration::from_secs(3), mount.until_due()).await.unwrap();
+}
+
 #[tokio::test]
 async fn a_failed_upload_is_shown_and_keeps_its_changes() {
     let setup = Setup::new().await;

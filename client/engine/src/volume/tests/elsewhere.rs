@@ -53,6 +53,21 @@ async fn stored_afresh(setup: &Setup) -> Files {
     stored(&Setup::device(&setup.world, 10).await.0).await
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_commit_of_another_device_appears_within_the_refresh_time() {
+    let (setup, mount, _home) = shared(b"old").await;
+    let arrives = async {
+        change(&setup.device, async |writer| put(writer, "new", b"new").await).await;
+        // The kernel may answer from its cache for the rest of the time.
+        tokio::time::sleep(mount.settings.refresh - mount.settings.valid()).await;
+        mount.find(TOP, "new").await.unwrap();
+    };
+    tokio::select! {
+        () = mount.follow() => unreachable!("it runs until it is dropped"),
+        () = arrives => {}
+    }
+}
+
 #[tokio::test]
 async fn a_file_that_was_renamed_and_pruned_elsewhere_is_read_and_uploaded() {
     // The first has its chunks in its entry, and the second in a list.
