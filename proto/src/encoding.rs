@@ -81,8 +81,10 @@ impl Encoder {
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self, value: u8) -> &mut Self {
-        self.raw(&[value])
+        self.0.push(value);
+        self
     }
 
     /// Two bytes, little-endian.
@@ -101,6 +103,7 @@ impl Encoder {
     }
 
     /// An unsigned LEB128 number, in its shortest form.
+    #[inline]
     pub fn varint(&mut self, mut value: u64) -> &mut Self {
         while value >= 0x80 {
             self.0.push((value as u8 & 0x7f) | 0x80);
@@ -110,12 +113,14 @@ impl Encoder {
     }
 
     /// The bytes as they are, without a length.
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// A varint length, then the bytes.
+    #[inline]
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.varint(bytes.len() as u64).raw(bytes)
     }
@@ -141,6 +146,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// The next `count` bytes.
+    #[inline]
     pub fn raw(&mut self, field: &'static str, count: usize) -> Result<&'a [u8], DecodeError> {
         if count > self.rest.len() {
             return Err(DecodeError::Truncated { field, needed: count, left: self.rest.len() });
@@ -151,6 +157,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// The next `N` bytes as an array.
+    #[inline]
     pub fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], DecodeError> {
         let mut array = [0u8; N];
         array.copy_from_slice(self.raw(field, N)?);
@@ -163,6 +170,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
         Ok(self.array::<1>(field)?[0])
     }
@@ -183,7 +191,19 @@ impl<'a> Decoder<'a> {
     }
 
     /// An unsigned LEB128 number; longer than the shortest form is refused.
+    #[inline]
     pub fn varint(&mut self, field: &'static str) -> Result<u64, DecodeError> {
+        match self.rest {
+            // Most numbers are tags and short lengths.
+            [byte @ ..0x80, rest @ ..] => {
+                self.rest = rest;
+                Ok((*byte).into())
+            }
+            _ => self.long_varint(field),
+        }
+    }
+
+    fn long_varint(&mut self, field: &'static str) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8(field)?;
@@ -200,12 +220,14 @@ impl<'a> Decoder<'a> {
     }
 
     /// A varint length no greater than `limit`, then that many bytes.
+    #[inline]
     pub fn bytes(&mut self, field: &'static str, limit: usize) -> Result<&'a [u8], DecodeError> {
         let length = self.count(field, limit)?;
         self.raw(field, length)
     }
 
     /// A varint no greater than `limit`, as a length or a count.
+    #[inline]
     pub fn count(&mut self, field: &'static str, limit: usize) -> Result<usize, DecodeError> {
         let count = self.varint(field)?;
         usize::try_from(count)

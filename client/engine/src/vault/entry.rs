@@ -171,6 +171,18 @@ pub(crate) fn total(refs: &[ChunkRef]) -> Result<u64, DecodeError> {
         .ok_or(DecodeError::Invalid { field: "size", why: "the sum is over 64 bits" })
 }
 
+/// The buffers in which an entry is encoded: the whole entry, and one attribute's value.
+pub(crate) struct Scratch {
+    all: Encoder,
+    value: Encoder,
+}
+
+impl Default for Scratch {
+    fn default() -> Self {
+        Self { all: Encoder::with_capacity(USUAL_LEN), value: Encoder::with_capacity(USUAL_LEN) }
+    }
+}
+
 impl Entry {
     /// An entry with inline content. Mode and time are 0.
     #[must_use]
@@ -221,6 +233,13 @@ impl Entry {
         self.write(Form::Identity).unwrap_or_default()
     }
 
+    /// The same without an allocation, for many entries in a row.
+    pub(crate) fn identity_in<'a>(&self, scratch: &'a mut Scratch) -> &'a [u8] {
+        // Cannot fail without locations.
+        let _ = self.write_in(Form::Identity, scratch);
+        scratch.all.as_slice()
+    }
+
     /// A keyed hash of the content, independent of name, times and location.
     #[must_use]
     pub fn content_id(&self, keys: &VaultKeys) -> Digest {
@@ -230,7 +249,13 @@ impl Entry {
     }
 
     fn write(&self, form: Form<'_>) -> Result<Vec<u8>, Unsealed> {
-        let (mut all, mut value) = (Encoder::with_capacity(USUAL_LEN), Encoder::with_capacity(USUAL_LEN));
+        let mut scratch = Scratch::default();
+        self.write_in(form, &mut scratch)?;
+        Ok(scratch.all.into_bytes())
+    }
+
+    fn write_in(&self, form: Form<'_>, Scratch { all, value }: &mut Scratch) -> Result<(), Unsealed> {
+        all.clear();
         all.varint(TAG_KIND).bytes(&[self.kind.code()]);
         for (tag, number) in [(TAG_SIZE, self.size), (TAG_MODE, self.mode.into())] {
             if number != 0 {
@@ -249,19 +274,19 @@ impl Entry {
             }
             Content::Chunks(chunks) => {
                 value.varint(chunks.len() as u64);
-                chunks.iter().try_for_each(|chunk| chunk.write(&mut value, form))?;
+                chunks.iter().try_for_each(|chunk| chunk.write(value, form))?;
                 all.varint(TAG_CHUNKS).bytes(value.as_slice());
             }
             Content::List { list, depth } => {
                 value.u8(*depth);
-                list.write(&mut value, form)?;
+                list.write(value, form)?;
                 all.varint(TAG_LIST).bytes(value.as_slice());
             }
         }
         for (tag, value) in &self.other {
             all.varint(*tag).bytes(value);
         }
-        Ok(all.into_bytes())
+        Ok(())
     }
 
     /// Decodes an entry from a tree node stored in `container`.

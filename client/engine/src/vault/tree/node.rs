@@ -4,7 +4,7 @@ use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::ChunkId;
 
-use crate::vault::entry::{ENTRY_LIMIT, Entry};
+use crate::vault::entry::{ENTRY_LIMIT, Entry, Scratch};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::PATH_LIMIT;
 use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
@@ -22,6 +22,9 @@ const KEYS_LIMIT: usize = 16 << 20;
 
 /// Leading zero bits per level. A node averages 2^5 items, or 8 KiB of typical paths and entries.
 const CUT_BITS: u32 = 5;
+
+/// Bytes of such an average node.
+const USUAL_LEN: usize = 8 << 10;
 
 /// A reference to a node and everything below it, as stored in a parent or a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,28 +146,27 @@ impl Node {
         if count == 0 || height > HEIGHT_LIMIT {
             return Err(DecodeError::Invalid { field: "tree node", why: "empty or too high" });
         }
-        let (mut key, mut keys_len) = (Vec::new(), 0);
-        let (mut entries, mut children) = (Vec::new(), Vec::new());
-        for index in 0..count {
-            let next = read_key(&mut decoder, &key)?;
-            keys_len += next.len();
-            if index > 0 && next <= key {
+        let mut keys_len = 0;
+        let (mut entries, mut children) = (Vec::<(Bytes, Entry)>::new(), Vec::<(Bytes, Subtree)>::new());
+        for _ in 0..count {
+            let before = entries.last().map(|(key, _)| &key[..]).or(children.last().map(|(key, _)| &key[..]));
+            let key = Bytes::from(read_key(&mut decoder, before.unwrap_or_default())?);
+            keys_len += key.len();
+            if before.is_some_and(|before| key[..] <= *before) {
                 return Err(DecodeError::Invalid { field: "key", why: "not ascending" });
             }
             if keys_len > KEYS_LIMIT {
                 return Err(DecodeError::Invalid { field: "keys", why: "together longer than their limit" });
             }
-            key = next;
-            let owned = Bytes::copy_from_slice(&key);
             if height == 0 {
                 let entry = Entry::decode(decoder.bytes("entry", ENTRY_LIMIT)?, container)?;
-                entries.push((owned, entry));
+                entries.push((key, entry));
             } else {
                 let child = Subtree::decode(&mut decoder, container)?;
                 if child.height + 1 != height {
                     return Err(DecodeError::Invalid { field: "height", why: "not one less than its parent's" });
                 }
-                children.push((owned, child));
+                children.push((key, child));
             }
         }
         decoder.finish()?;
@@ -192,11 +194,11 @@ fn read_key(decoder: &mut Decoder<'_>, before: &[u8]) -> Result<Vec<u8>, DecodeE
 
 impl StoredObject for Node {
     fn id(&self, keys: &VaultKeys) -> ChunkId {
-        let mut encoder = Encoder::new();
+        let (mut encoder, mut scratch) = (Encoder::with_capacity(USUAL_LEN), Scratch::default());
         encoder.raw(b"node").u8(self.height);
         match &self.items {
             Items::Entries(entries) => entries.iter().for_each(|(key, entry)| {
-                encoder.bytes(key).bytes(&entry.identity());
+                encoder.bytes(key).bytes(entry.identity_in(&mut scratch));
             }),
             Items::Children(children) => children.iter().for_each(|(last, child)| {
                 encoder.bytes(last).raw(child.id.as_bytes()).varint(child.count).varint(child.size);
