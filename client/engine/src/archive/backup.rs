@@ -16,6 +16,7 @@ mod stat;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use self::lock::Lock;
@@ -160,7 +161,17 @@ impl<'a> Backup<'a> {
         writer: Writer,
         reporter: &dyn Reporter,
     ) -> Result<BackedUp, StoreError> {
-        report_stall(self.session, reporter, self.store(started, writer, reporter)).await
+        self.boxed(started, writer, reporter).await
+    }
+
+    /// The box makes this crate compile the backup's loop, and not the caller's, which may be optimised less.
+    fn boxed<'s>(
+        &'s self,
+        started: &'s Started,
+        writer: Writer,
+        reporter: &'s dyn Reporter,
+    ) -> BoxFuture<'s, Result<BackedUp, StoreError>> {
+        Box::pin(report_stall(self.session, reporter, self.store(started, writer, reporter)))
     }
 
     async fn store(

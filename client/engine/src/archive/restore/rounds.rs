@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
@@ -122,7 +123,7 @@ impl<'a> Rounds<'a> {
         wanted: Selector<'_>,
     ) -> Result<RestoreStats, RestoreError> {
         self.named = named.iter().map(|(key, _)| key.clone()).collect();
-        match (self.rounds(named, wanted).await, self.failure.take()) {
+        match (self.boxed(named, wanted).await, self.failure.take()) {
             (Err(error), _) => Err(self.error(None, error)),
             (Ok(()), Some((key, error))) => Err(self.error(Some(key), error)),
             (Ok(()), None) => Ok(self.files.stats),
@@ -131,6 +132,15 @@ impl<'a> Rounds<'a> {
 
     fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
         RestoreError { restored: self.files.stats.files + self.files.stats.same, key, source }
+    }
+
+    /// The box makes this crate compile the restore's loop, and not the caller's, which may be optimised less.
+    fn boxed<'s>(
+        &'s mut self,
+        named: &'s [(Bytes, Entry)],
+        wanted: Selector<'s>,
+    ) -> BoxFuture<'s, Result<(), FileError>> {
+        Box::pin(self.rounds(named, wanted))
     }
 
     async fn rounds(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
