@@ -13,6 +13,7 @@ pub mod process;
 pub mod prometheus;
 pub mod raw_key;
 pub mod shards;
-pub mod sim;
 pub mod store_writer;
 pub mod vaults;
+
+pub use potluck_simnet as sim;

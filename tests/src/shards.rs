@@ -20,11 +20,11 @@ use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
 use potluck_proto::transport::{Executor, Limits};
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 use crate::cluster::{SimCluster, quick};
-use crate::sim::Network;
+use crate::sim::{self, Network};
 
 /// A device of a new vault, connected to the cluster.
 pub struct Writer {
@@ -70,7 +70,7 @@ impl Writer {
     /// Random bytes, coded and signed.
     pub fn stripe(&mut self, scheme: Scheme, len: usize) -> anyhow::Result<(SignedHeader, Vec<Bytes>, Vec<u8>)> {
         let mut content = vec![0; len];
-        self.rng.fill_bytes(&mut content);
+        sim::fill(&mut self.rng, &mut content);
         let shard = shard_len(len, scheme.k());
         let mut data = content.clone();
         data.resize(shard * scheme.k(), 0);

@@ -13,17 +13,17 @@ use potluck::vault::keyfile::Protection;
 use potluck::vault::path;
 use potluck_node::config::Settings;
 use potluck_proto::stripe::Scheme;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 
 use crate::cluster::{Device, SimCluster};
-use crate::sim::Network;
+use crate::sim::{self, Network};
 
 /// Incompressible bytes.
 #[must_use]
 pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    sim::fill(&mut StdRng::seed_from_u64(seed), &mut bytes);
     bytes
 }
 

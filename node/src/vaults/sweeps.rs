@@ -8,6 +8,8 @@
 mod claims;
 pub(crate) mod follow;
 mod followed;
+#[cfg(test)]
+mod model;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

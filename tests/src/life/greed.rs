@@ -5,13 +5,13 @@ use std::fs;
 use anyhow::{Context, ensure};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
-use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::Life;
 use super::members::text;
 use super::processes::field;
 use super::script::{Act, Role};
+use crate::sim;
 
 /// The words of a refusal for want of a share.
 pub(super) const REFUSED: &str = "share or quota";
@@ -31,7 +31,7 @@ impl Life {
         ensure!(made.code == 0, "no vault: {}", made.err);
         let (mut bytes, mut taken) = (vec![0; 4 << 20], 0);
         while bytes.len() > 100_000 {
-            rng.fill_bytes(&mut bytes);
+            sim::fill(rng, &mut bytes);
             fs::write(&file, &bytes)?;
             match self.run(&device, &["backup", &file]).await?.code {
                 0 => taken += bytes.len(),
@@ -51,7 +51,7 @@ impl Life {
         let (share, taken) = share["share_bytes"].as_f64().zip(share["taken_bytes"].as_f64()).context("no share")?;
         let mut bytes = vec![0; ((FILLED * share - taken) * scheme.k() as f64 / scheme.n() as f64) as usize];
         ensure!(bytes.len() > 1 << 20, "a share of only {share} bytes");
-        rng.fill_bytes(&mut bytes);
+        sim::fill(rng, &mut bytes);
         let size = self.write_bytes(member, &self.folder(member, Role::Nightly).join("film"), bytes.into())?;
         self.members[member].folders.entry(Role::Nightly).or_default().insert("film".into(), size);
         let night = self.act(member, Act::Backup(Role::Nightly, false), rng).await?.context("the device is busy")?;

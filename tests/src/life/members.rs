@@ -18,8 +18,8 @@ use potluck::vault::keyfile::Protection;
 use potluck::vault::sheet::RecoverySheet;
 use potluck_engine::os::simulated;
 use potluck_proto::stripe::Scheme;
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, RngExt};
 use tokio::time::Instant;
 
 use super::Life;
@@ -27,7 +27,7 @@ use super::machines::FOUNDER;
 use super::oracle::Vault;
 use super::processes::{Device, Sockets, field};
 use super::script::Role;
-use crate::sim::Ports;
+use crate::sim::{self, Ports};
 
 /// No life changes a vault's keys more often.
 const EPOCHS: u16 = 64;
@@ -219,7 +219,7 @@ impl Life {
             (if least % 10 == 0 { least + 270_000 } else { least }..u64::MAX).find(is_new).unwrap_or(0)
                 as usize
         ];
-        rng.fill_bytes(&mut bytes);
+        sim::fill(rng, &mut bytes);
         bytes.into()
     }
 

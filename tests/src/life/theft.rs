@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use potluck::cli::Exit;
 use potluck::session::Home;
-use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::Life;
 use super::members::text;
 use super::processes::{field, objects};
 use super::script::{Event, Role};
+use crate::sim;
 
 /// Short enough for prunes to ripen within a life.
 const DELAY: &str = "10d";
@@ -60,7 +60,7 @@ impl Life {
         }
         let mut bytes = vec![0; 4 << 20];
         while bytes.len() > 100_000 {
-            rng.fill_bytes(&mut bytes);
+            sim::fill(rng, &mut bytes);
             fs::write(&junk, &bytes)?;
             if self.run(&thief, &["put", &junk, "junk/film"]).await?.code != 0 {
                 bytes.truncate(bytes.len() / 2);

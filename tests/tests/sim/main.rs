@@ -1,4 +1,4 @@
-//! Scenarios with the real node and client on a simulated network, in virtual time, and the model of sweeps.
+//! Scenarios with the real node and client on a simulated network, in virtual time.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,7 +17,6 @@ mod repair;
 mod routers;
 mod short;
 mod sleep;
-mod sweep_model;
 mod theft;
 mod transport;
 mod vault;

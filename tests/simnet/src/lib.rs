@@ -11,9 +11,12 @@ mod network;
 mod router;
 
 use std::future::Future;
+use std::pin::Pin;
 use std::time::Duration;
 
 pub use network::{NetStats, Network};
+use rand::Rng;
+use rand::rngs::StdRng;
 pub use router::Ports;
 use tokio::time::Instant;
 use tracing_subscriber::EnvFilter;
@@ -67,6 +70,13 @@ pub fn run<T, F>(seed: u64, config: NetConfig, limit: Duration, scenario: impl F
 where
     F: Future<Output = T>,
 {
+    let mut result = None;
+    block_on(seed, limit, Box::pin(async { result = Some(scenario(Network::new(seed, config)).await) }));
+    result.unwrap_or_else(|| panic!("seed {seed}: the scenario takes more than {limit:?} of virtual time"))
+}
+
+/// Runs `scenario` until it ends or `limit` is over. This is not generic, so the scheduler is compiled here, once.
+fn block_on(seed: u64, limit: Duration, scenario: Pin<Box<dyn Future<Output = ()> + '_>>) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     // tokio wakes the waiters of a watch channel in random order.
@@ -76,12 +86,8 @@ where
     let runtime = builder.build().expect("a runtime without I/O");
     runtime.block_on(async {
         tell();
-        let scenario = scenario(Network::new(seed, config));
-        match tokio::time::timeout(limit, scenario).await {
-            Ok(result) => result,
-            Err(_) => panic!("seed {seed}: the scenario takes more than {limit:?} of virtual time"),
-        }
-    })
+        let _ = tokio::time::timeout(limit, scenario).await;
+    });
 }
 
 /// If `RUST_LOG` is set, logs to standard error with virtual timestamps.
@@ -119,4 +125,10 @@ pub fn seed_of(seed: u64, number: u64) -> [u8; 32] {
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     bytes[8..].copy_from_slice(&number.to_le_bytes());
     blake3::derive_key("potluck simulation seed", &bytes)
+}
+
+/// Fills `bytes` from `rng`. Called directly from an unoptimised test, the generator would take a sixth of its time.
+#[inline(never)]
+pub fn fill(rng: &mut StdRng, bytes: &mut [u8]) {
+    rng.fill_bytes(bytes);
 }

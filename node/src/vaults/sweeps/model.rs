@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{LazyLock, Mutex};
 
-use potluck_node::vaults::sweeps::agreed_on;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::{Causality, Head, SignedHead, VersionVector};
 use potluck_proto::id::{ClusterId, Digest, StripeId};
@@ -17,6 +16,8 @@ use potluck_proto::quorum::head_quorum;
 use potluck_proto::replica::{Replica, ReplicaList};
 use potluck_proto::sweep::Sweep;
 use stateright::{Checker, Model, Property};
+
+use super::agreed_on;
 
 const REPLICAS: usize = 3;
 
