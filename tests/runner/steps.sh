@@ -1,0 +1,221 @@
+# shellcheck shell=bash
+# What each step of tests/run does. A step is a function `step_NAME`, which fails at its first failing command.
+
+source tests/runner/tools.sh
+
+PROFILE=${POTLUCK_PROFILE:-ci}
+PROGRAM=target/${PROFILE/#dev/debug}/potluck
+
+# With one profile and the whole workspace's features, all steps share what is compiled.
+WORKSPACE=(--locked --profile "$PROFILE" --workspace)
+
+# The step `build` lists the integration tests here: the name, the crate's folder and the program of each.
+TEST_PROGRAMS=target/test-programs.tsv
+
+# Shell files that ShellCheck does not read. This list only shrinks: every new file is checked.
+UNCHECKED_SHELL=(
+    deploy/{package,toolchain.sh,mount/mount.potluck} deploy/debian/{postinst,postrm,prerm}
+    tests/{bench,flame,packages,soak} tests/fuzz/{instrument,run} tests/released/{make,open}
+    tests/cases/{run,lab.bash,mount.bash,long/mount.sh}
+    tests/cases/{backup,folder,joining,machine,mounting,operating,ports}.sh
+    tests/cases/{restore,routers,sharing,staging,status,typed,vault}.sh
+)
+
+step_fmt() {
+    cargo fmt --all --check
+}
+
+step_shell() {
+    local file first files=()
+    command -v python3 >/dev/null || install_packages python3
+    need_ruff
+    ruff check --no-cache tests/cases/{listeners,s3_model}.py
+    tests/cases/assertions.py tests/cases/*.*sh tests/cases/long/*.sh
+    while read -r file; do
+        [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue
+        read -r -n 100 first <"$file" || true
+        if [[ $file == *.sh || $file == *.bash || $first =~ ^#!.*[/\ ](ba|da)?sh($|\ ) ]]; then files+=("$file"); fi
+    done < <(find . \( -name .git -o -name target -o -name node_modules \) -prune -o -type f -printf '%P\n')
+    echo "${#files[@]} files to check"
+    [ ${#files[@]} -gt 0 ] || return 0
+    command -v shellcheck >/dev/null || install_packages shellcheck
+    shellcheck --external-sources "${files[@]}"
+}
+
+step_tidy() {
+    cargo test --quiet --locked --profile "$PROFILE" -p potluck-tidy
+}
+
+step_clippy() {
+    cargo clippy "${WORKSPACE[@]}" --all-targets --features potluck-fuzz/targets -- -D warnings
+}
+
+step_doc() {
+    # The documentation needs our crates checked. With the settings that `cargo clippy` makes, that work is done.
+    RUSTC_WORKSPACE_WRAPPER=$(rustc --print sysroot)/bin/clippy-driver \
+        CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+        RUSTDOCFLAGS="-D warnings" cargo doc "${WORKSPACE[@]}" --no-deps
+}
+
+step_deny() {
+    need_cargo_tool cargo-deny
+    local db="${POTLUCK_ADVISORY_DB:-../shared/advisory-db}"
+    if [ -d "$db" ]; then
+        echo "with the advisories in $db, without network"
+        use_advisories_in "$db"
+    elif [ -n "${POTLUCK_ADVISORY_DB:-}" ]; then
+        echo "tests/run: POTLUCK_ADVISORY_DB names $db, which is not a folder" >&2
+        return 1
+    fi
+    cargo deny --locked check
+}
+
+step_program() {
+    cargo build "${WORKSPACE[@]}" --bin potluck
+}
+
+step_build() {
+    command -v python3 >/dev/null || install_packages python3
+    cargo test "${WORKSPACE[@]}" --no-run --message-format json-render-diagnostics | python3 -c '
+import json, os, sys
+for built in map(json.loads, sys.stdin):
+    if built.get("executable") and built["target"]["kind"] == ["test"]:
+        print(built["target"]["name"], os.path.dirname(built["manifest_path"]), built["executable"], sep="\t")
+' >"$TEST_PROGRAMS"
+}
+
+step_unit() {
+    local failed=
+    # Many tests spend their time waiting, so run more of them than there are cores.
+    local -x RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+    cargo test "${WORKSPACE[@]}" --no-fail-fast --lib --bins || failed=yes
+    cargo test "${WORKSPACE[@]}" --doc || failed=yes
+    [ -z "$failed" ]
+}
+
+# run_tests STEP: runs the test programs of the step `e2e` or `sim`. Cargo would first wait for the linter beside it.
+run_tests() {
+    local name folder program step ran='' failed=''
+    while IFS=$'\t' read -r name folder program; do
+        case $name in
+        tidy) step=tidy ;;
+        sim | life_sim) step=sim ;;
+        *) step=e2e ;;
+        esac
+        [ "$step" = "$1" ] || continue
+        echo "     Running $name ($program)"
+        (cd "$folder" && "$program" </dev/null) || failed=yes
+        ran=yes
+    done <"$TEST_PROGRAMS"
+    [ -n "$ran" ] || echo "tests/run: cargo has named no test program for the step $1" >&2
+    [ -n "$ran" ] && [ -z "$failed" ]
+}
+
+step_e2e() {
+    need_packages
+    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 4))} run_tests e2e
+}
+
+step_sim() {
+    run_tests sim
+}
+
+step_cases() {
+    local missing=() tool
+    command -v dbus-daemon >/dev/null || missing+=(dbus)
+    command -v busctl >/dev/null || missing+=(systemd)
+    command -v openssl >/dev/null || missing+=(openssl)
+    /usr/bin/python3 -c 'import aiosmtpd, jeepney' 2>/dev/null || missing+=(python3-aiosmtpd python3-jeepney)
+    /usr/bin/python3 -c 'import boto3' 2>/dev/null || missing+=(python3-boto3)
+    for tool in curl faketime litmus s3cmd; do command -v "$tool" >/dev/null || missing+=("$tool"); done
+    need_packages
+    need_gateway_clients
+    # Only root's cases use these.
+    if [ "$(id -u)" -eq 0 ]; then
+        command -v setfattr >/dev/null || missing+=(attr)
+        command -v bindfs >/dev/null || missing+=(bindfs)
+        command -v mount.exfat-fuse >/dev/null || missing+=(exfat-fuse)
+        command -v strace >/dev/null || missing+=(strace)
+        command -v mkfs.exfat >/dev/null || missing+=(exfatprogs)
+        command -v ip >/dev/null || missing+=(iproute2)
+        command -v mkfs.btrfs >/dev/null || missing+=(btrfs-progs)
+        command -v iperf3 >/dev/null || missing+=(iperf3)
+        command -v dnsmasq >/dev/null || missing+=(dnsmasq-base)
+        command -v nft >/dev/null || missing+=(nftables)
+        command -v python3 >/dev/null || missing+=(python3)
+        command -v git >/dev/null || missing+=(git)
+        command -v rsync >/dev/null || missing+=(rsync)
+        command -v sqlite3 >/dev/null || missing+=(sqlite3)
+    fi
+    install_packages "${missing[@]}"
+    offer_released RELEASED b4e8215
+    offer_released RELEASED_0_2 573cc50
+    tests/cases/run "$PROGRAM"
+}
+
+step_grafana() {
+    need_node_modules tests/grafana
+    (cd tests/grafana && node_modules/.bin/eslint --max-warnings 0 .)
+    node --test-reporter=spec tests/grafana/dashboard.js
+}
+
+step_page() {
+    local missing=()
+    [ -n "${POTLUCK_CHROMIUM:-}" ] || command -v chromium >/dev/null || missing+=(chromium)
+    command -v openssl >/dev/null || missing+=(openssl)
+    install_packages "${missing[@]}"
+    need_node_modules tests/browser
+    local tools=tests/browser/node_modules/.bin
+    $tools/tsc --project tests/browser
+    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/agent/page/web \
+        tests/browser/{member,media,figures,eslint.config}.js
+    node --test-reporter=spec tests/browser/page.js "$PROGRAM"
+    node --test-reporter=spec tests/browser/member.js "$PROGRAM"
+}
+
+step_released() {
+    local check=../shared/released/check missing=()
+    [ -x "$check" ] || skip "there is no $check"
+    command -v xz >/dev/null || missing+=(xz-utils)
+    command -v zstd >/dev/null || missing+=(zstd)
+    command -v python3 >/dev/null || missing+=(python3)
+    install_packages "${missing[@]}"
+    "$check" "$PROGRAM"
+}
+
+step_library() {
+    local check=../shared/released/library
+    [ -x "$check" ] || skip "there is no $check"
+    command -v python3 >/dev/null || install_packages python3
+    "$check" "$PROFILE"
+}
+
+step_client() {
+    cargo clippy "${WORKSPACE[@]}" --no-default-features --bin potluck -- -D warnings
+}
+
+# lint_for TARGET
+lint_for() {
+    local PATH=$PATH target=$1 cargo=cargo
+    source deploy/toolchain.sh
+    if [ -d "$(rustc --print target-libdir --target "$target")" ]; then
+        :
+    elif can_use_cross_rust; then
+        use_cross_rust
+        [ "$target" != "$WINDOWS" ] || cargo=cargo_for_windows
+    elif ! rustup target add "$target"; then
+        skip "there is no standard library for $target"
+    fi
+    # A check links nothing, so the dependencies' C code need not be compiled.
+    local -x "CC_${target//-/_}=true" "AR_${target//-/_}=true" CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0
+    AWS_LC_SYS_PREBUILT_NASM=1 $cargo clippy --locked --target "$target" --target-dir target/cross -- -D warnings
+}
+
+step_macos() {
+    lint_for aarch64-apple-darwin
+}
+
+step_windows() {
+    need_dlltool
+    lint_for x86_64-pc-windows-gnu
+}
