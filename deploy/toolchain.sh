@@ -7,6 +7,15 @@ GLIBC=2.28
 RUST=1.94.0
 TOOLS=$PWD/target/package-tools
 
+# from_conda FOLDER ARGUMENT...: installs these packages of conda-forge there, unless the same call has succeeded
+# before. Packages know their own path, so a folder that has moved is installed anew.
+from_conda() {
+    [ "$(cat "$1/installed" 2>/dev/null)" != "$*" ] || return 0
+    rm -rf "$1"
+    micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$@" || return
+    echo "$*" >"$1/installed"
+}
+
 # Installs the compilers once, and makes cargo use them.
 use_toolchain() {
     local wanted=(
@@ -17,18 +26,13 @@ use_toolchain() {
         echo "$0: the compilers run on Linux x86_64, and this is $(uname -sm)" >&2
         return 1
     fi
-    # The compilers know their own path, so a tree that has moved needs them anew.
-    if [ ! -e "$TOOLS/installed" ] || [ "$(cat "$TOOLS/installed")" != "$TOOLS ${wanted[*]}" ]; then
-        if ! command -v micromamba >/dev/null; then
-            echo "$0: please install micromamba, which fetches the compilers from conda-forge" >&2
-            return 1
-        fi
-        rm -rf "$TOOLS"
-        micromamba create --quiet --yes --prefix "$TOOLS" --override-channels --channel conda-forge "${wanted[@]}"
-        # As installed, they make each program search their own folder for libraries.
-        sed -i 's/%{!static:-rpath [^}]*}//' "$TOOLS"/lib/gcc/*/*/specs
-        echo "$TOOLS ${wanted[*]}" >"$TOOLS/installed"
+    if [ ! -e "$TOOLS/installed" ] && ! command -v micromamba >/dev/null; then
+        echo "$0: please install micromamba, which fetches the compilers from conda-forge" >&2
+        return 1
     fi
+    from_conda "$TOOLS" "${wanted[@]}"
+    # As installed, they make each program search their own folder for libraries.
+    sed -i 's/%{!static:-rpath [^}]*}//' "$TOOLS"/lib/gcc/*/*/specs
     export PATH=$TOOLS/bin:$PATH
     local cpu
     for cpu in x86_64 aarch64; do
@@ -49,9 +53,7 @@ CROSS_TOOLS=$PWD/target/cross-tools
 
 # Installs a Rust that has the standard library for macOS and as source, once, and makes cargo use it.
 use_cross_rust() {
-    [ -d "$CROSS_TOOLS/lib/rustlib/$MACOS" ] || micromamba create --quiet --yes --no-deps \
-        --prefix "$CROSS_TOOLS" --override-channels --channel conda-forge \
-        {rust,rust-src,rust-std-{x86_64-unknown-linux-gnu,"$MACOS"}}="$RUST"
+    from_conda "$CROSS_TOOLS" --no-deps {rust,rust-src,rust-std-{x86_64-unknown-linux-gnu,"$MACOS"}}="$RUST"
     PATH=$CROSS_TOOLS/bin:$PATH
 }
 

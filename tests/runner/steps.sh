@@ -197,7 +197,6 @@ step_client() {
 # lint_for TARGET
 lint_for() {
     local PATH=$PATH target=$1 cargo=cargo
-    source deploy/toolchain.sh
     if [ -d "$(rustc --print target-libdir --target "$target")" ]; then
         :
     elif can_use_cross_rust; then

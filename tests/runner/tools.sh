@@ -1,36 +1,36 @@
 # shellcheck shell=bash
 # Installs what the steps of tests/run need, if it is missing. Tools that are no Debian packages go into target/.
 
+source deploy/toolchain.sh
+
 # Compiling such a tool takes minutes, so conda-forge's build comes first.
 need_cargo_tool() {
     local tools=$PWD/target/$1
-    PATH=$PATH:$tools/bin
     if ! command -v "$1" >/dev/null && command -v micromamba >/dev/null; then
-        micromamba create --quiet --yes --prefix "$tools" --override-channels --channel conda-forge "$1" ||
-            echo "conda-forge has no $1 for this machine: compiling it"
+        from_conda "$tools" "$1" || echo "conda-forge has no $1 for this machine: compiling it"
     fi
+    PATH=$PATH:$tools/bin
     command -v "$1" >/dev/null || CARGO_PROFILE_DEV_DEBUG=false cargo install --locked --debug "$1"
 }
 
 need_ruff() {
     local tools=$PWD/target/ruff
-    PATH=$PATH:$tools/bin
     if command -v ruff >/dev/null; then
         :
     elif command -v micromamba >/dev/null; then
-        micromamba create --quiet --yes --no-deps --prefix "$tools" --override-channels --channel conda-forge ruff
-    else
+        from_conda "$tools" --no-deps ruff
+    elif [ ! -x "$tools/bin/ruff" ]; then
         python3 -m venv "$tools" || { install_packages python3-venv && python3 -m venv "$tools"; }
         "$tools/bin/pip" install --quiet ruff
     fi
+    PATH=$PATH:$tools/bin
 }
 
 # Debian's are too old. Without micromamba, the cases take those on the PATH, or are skipped.
 need_gateway_clients() {
     local tools=$PWD/target/gateway-clients
     command -v micromamba >/dev/null || return 0
-    [ -x "$tools/bin/aws" ] || micromamba create --quiet --yes --prefix "$tools" --override-channels \
-        --channel conda-forge 'awscli>=2.23' rclone restic
+    from_conda "$tools" 'awscli>=2.23' rclone restic
     export GATEWAY_CLIENTS=$tools/bin
 }
 
@@ -103,10 +103,6 @@ install_packages() {
     if [ -d /run/systemd/system ] && [[ " $* " == *" prometheus "* ]]; then
         "${as_root[@]}" systemctl mask --quiet --runtime prometheus.service prometheus-node-exporter.service || true
     fi
-    # Steps run side by side, and only one apt-get can run at a time.
-    {
-        flock 9
-        "${as_root[@]}" apt-get update -qq
-        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
-    } 9>target/apt.lock
+    "${as_root[@]}" apt-get update -qq
+    "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
 }
