@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::error::{FileError, StoreError};
 use super::local::{Bounded, allocated_len};
@@ -75,7 +76,20 @@ impl Put<'_> {
     }
 
     /// Stores the inputs and commits.
-    pub async fn run(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
+    pub async fn run(&self, writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
+        self.boxed(writer, reporter).await
+    }
+
+    /// The box makes this crate compile the put's loop, and not the caller's, which may be optimised less.
+    fn boxed<'s>(
+        &'s self,
+        writer: Writer,
+        reporter: &'s dyn Reporter,
+    ) -> BoxFuture<'s, Result<(PutStats, Committed), StoreError>> {
+        Box::pin(self.store(writer, reporter))
+    }
+
+    async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
         // Chunks that an interrupted put has sent are not sent again.
         match self.reread {
             true => writer.prove_chunks().await?,
