@@ -237,6 +237,21 @@ impl SimCluster {
         Ok(())
     }
 
+    /// Starts a stopped node on a store and with an executor of the caller's.
+    pub async fn start_on(&mut self, number: usize, store: SegmentStore, executor: Executor) -> anyhow::Result<()> {
+        let (slot, store) = (&mut self.slots[number], Arc::new(store));
+        slot.store = Some(store.clone());
+        let (folder, ip, seed) = (slot.folder.clone(), slot.ip, self.seed ^ (number as u64) << 32 ^ 0xfa << 56);
+        let node = self.start_at(folder, ip, store, executor, self.clock(), seed, self.settings.clone()).await?;
+        self.slots[number].node = Some(node);
+        Ok(())
+    }
+
+    /// Changes the settings of the nodes that start from now on.
+    pub fn configure(&mut self, settings: Settings) {
+        self.settings = settings;
+    }
+
     /// Delays each of a node's disk operations from now on.
     pub fn slow_down(&self, number: usize, by: Duration) {
         self.slots[number].slow_by_ms.store(by.as_millis() as u64, Ordering::Relaxed);

@@ -4,6 +4,7 @@ pub mod churn;
 pub mod cluster;
 pub mod crowd;
 pub mod dashboard;
+pub mod family;
 pub mod homes;
 pub mod life;
 pub mod local;

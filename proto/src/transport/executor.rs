@@ -26,6 +26,8 @@ enum Way {
     Here,
     /// In the calling task, after this many milliseconds.
     Later(Arc<AtomicU64>),
+    /// In the calling task. The result comes as many milliseconds later as the work has left here.
+    Timed(Arc<AtomicU64>),
 }
 
 /// Why work gave no result.
@@ -59,18 +61,24 @@ impl Executor {
         Self(Way::Later(by_ms))
     }
 
+    /// Like [`Executor::inline`], for a simulated disk that writes to `owed_ms` how long the work would have taken.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn timed(owed_ms: Arc<AtomicU64>) -> Self {
+        Self(Way::Timed(owed_ms))
+    }
+
     /// Runs `work` and gives its result. Work that has begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ExecutorError> {
-        let slots = match &self.0 {
-            Way::Threads(slots, _) => slots,
-            Way::Here => return here(work),
-            Way::Later(by_ms) => {
-                let by = Duration::from_millis(by_ms.load(Ordering::Relaxed));
-                if !by.is_zero() {
-                    tokio::time::sleep(by).await;
-                }
-                return here(work);
+        let Way::Threads(slots, _) = &self.0 else {
+            if let Way::Later(by_ms) = &self.0 {
+                pause(by_ms.load(Ordering::Relaxed)).await;
             }
+            let result = here(work);
+            if let Way::Timed(owed_ms) = &self.0 {
+                pause(owed_ms.swap(0, Ordering::Relaxed)).await;
+            }
+            return result;
         };
         let (give, given) = oneshot::channel();
         // The caller may be gone by then.
@@ -122,6 +130,12 @@ struct Turn(JoinHandle<Result<(), ExecutorError>>);
 impl Drop for Turn {
     fn drop(&mut self) {
         self.0.abort();
+    }
+}
+
+async fn pause(ms: u64) {
+    if ms > 0 {
+        tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 }
 

@@ -6,6 +6,7 @@
 mod backup;
 mod codec;
 mod epochs;
+mod family;
 mod gateway;
 mod growth;
 mod homes;
@@ -42,6 +43,7 @@ const BENCHES: &[Bench] = &[
     ("stages", stages::run),
     ("wan", wan::run),
     ("homes", homes::run),
+    ("family", family::run),
     ("members", members::run),
     ("transport", transport::run),
     ("epochs", epochs::run),

@@ -8,6 +8,9 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::stripe::Scheme;
 use tracing_subscriber::EnvFilter;
 
+#[global_allocator]
+static HEAP: potluck_tests::family::heap::Counting = potluck_tests::family::heap::Counting;
+
 /// Measures one part of Potluck against its floor.
 #[derive(Parser)]
 #[command(name = "tests/bench", after_help = "Set RUST_LOG to log to standard error.")]

@@ -88,7 +88,9 @@ impl Portion {
         Self { seed: 0, from: part(number - 1), to: part(number) }
     }
 
-    fn has(&self, stripe: &StripeId) -> bool {
+    /// Whether a stripe is among them.
+    #[must_use]
+    pub fn has(&self, stripe: &StripeId) -> bool {
         let hash = blake3::Hasher::new().update(&self.seed.to_le_bytes()).update(stripe.as_bytes()).finalize();
         // Read four bytes as a fraction, which is always below 1.
         let place = hash.as_bytes()[..4].iter().rev().fold(0.0, |place, byte| (place + f64::from(*byte)) / 256.0);

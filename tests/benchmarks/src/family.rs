@@ -1,0 +1,126 @@
+//! What each job costs in a family's vault of 4 TB, at a hundredth, a tenth and the full size. Time is virtual.
+//!
+//! `--quick` takes the smallest, and `--size 400GB` one of the caller's. The jobs that move data move the same few
+//! hundred megabytes at every size, so their fixed costs weigh more than in real life. The jobs that are killed have a
+//! slower line, so that they are killed more than once.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use potluck_proto::stripe::Scheme;
+use potluck_tests::family::{Cost, FILES, Family, Lists};
+use potluck_tests::homes::{UPLINK, between};
+use potluck_tests::sim;
+
+use super::load::{bounded, plain};
+use super::{Effort, Figure, Goal};
+
+const SEED: u64 = 7;
+const FULL_BYTES: u64 = 4_000_000_000_000;
+const MOVED: u64 = 300_000_000;
+const SLOW_UPLINK: u64 = UPLINK / 10;
+const NEVER: Duration = Duration::from_secs(30 * 86_400);
+const TEN_MINUTES: Duration = Duration::from_secs(600);
+
+/// A restore that reads a finished file again takes so many seconds: 2 MB at 65 MB/s.
+const REHASH: f64 = 0.031;
+
+/// The goals of one job: requests, megabytes and seconds.
+type Goals = [Option<f64>; 3];
+
+struct Report {
+    size: String,
+    figures: Vec<Figure>,
+}
+
+impl Report {
+    fn add(&mut self, job: &str, cost: Cost, [requests, megabytes, seconds]: Goals) {
+        // A run takes long, so show that it goes on.
+        eprintln!("{}: {job}: {cost:?}", self.size);
+        for (what, value, unit, most) in [
+            ("requests", cost.requests as f64, "", requests),
+            ("traffic", cost.bytes as f64 / 1e6, "MB", megabytes),
+            ("seeks", cost.seeks as f64, "", None),
+            ("memory", cost.memory as f64 / 1e6, "MB", Some(256.0)),
+            ("time", cost.time.as_secs_f64(), "s", seconds),
+            ("real time of the simulation", cost.real_time.as_secs_f64(), "s", None),
+        ] {
+            let case = format!("{}: {job}: {what}", self.size);
+            self.figures.push(most.map_or_else(|| plain(&case, value, unit), |most| bounded(&case, value, unit, most)));
+        }
+    }
+}
+
+pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
+    let sizes = match effort {
+        Effort::Full => vec![FILES / 100, FILES / 10, FILES],
+        _ => vec![(effort.bytes(0, FULL_BYTES / 100) / (FULL_BYTES / FILES)).max(10_000).next_multiple_of(1000)],
+    };
+    let mut reports = Vec::new();
+    for files in sizes {
+        let mut report =
+            Report { size: format!("{} GB", files * (FULL_BYTES / FILES) / 1_000_000_000), figures: Vec::new() };
+        sim::run(SEED, between(), NEVER, async |network| {
+            let family = Family::new(network, SEED, files, Lists::InSpine).await?;
+            upkeep(&family, files, &mut report).await?;
+            moves(&family, &mut report).await
+        })?;
+        sim::run(SEED, between(), NEVER, async |network| {
+            let family = Family::new(network, SEED, files, Lists::Scattered).await?;
+            report.add("filling the catalog, data of 0.3", family.night(0).await?.0, [None, None, Some(7200.0)]);
+            anyhow::Ok(())
+        })?;
+        reports.push(report.figures);
+    }
+    let growth = match &reports[..] {
+        [.., tenth, full] => greatest_growth(tenth, full),
+        _ => None,
+    };
+    Ok(reports.into_iter().flatten().chain(growth).collect())
+}
+
+async fn upkeep(family: &Family, files: u64, report: &mut Report) -> Result<()> {
+    report.add("filling the catalog", family.night(0).await?.0, [None, None, Some(1800.0)]);
+    report.add("the first plan of a prune", family.plan().await?, [None; 3]);
+    report.add("a night without changes", family.night(0).await?.0, [Some(30.0), Some(2.0), None]);
+    report.add("a week's housekeeping", family.week().await?, [None, Some(300.0), Some(900.0)]);
+    report.add("the look after a deletion", family.look_after_deletion().await?, [None; 3]);
+    let (cost, bytes) = family.night(100).await?;
+    report.add("100 new photos after a prune", cost, [None, Some(1.2 * bytes as f64 / 1e6 + 10.0), None]);
+    let thousandth = (files * (FULL_BYTES / FILES)) as f64 / 1e9;
+    let case = format!("{}: the catalog on disk", report.size);
+    report.figures.push(bounded(&case, family.local_bytes()? as f64 / 1e6, "MB", thousandth));
+    let (mut cost, read) = family.resumed_restore().await?;
+    cost.time += cost.real_time + Duration::from_secs_f64(read as f64 * REHASH);
+    report.add("a resumed restore, to its first file", cost, [None, None, Some(120.0)]);
+    Ok(())
+}
+
+async fn moves(family: &Family, report: &mut Report) -> Result<()> {
+    let (usual, weak) = (Scheme::new(3, 2)?, Scheme::new(4, 1)?);
+    let on_line = |bytes: u64| Some(1.3 * bytes as f64 / UPLINK as f64);
+    let stored = family.store("a", 2 * MOVED, usual, NEVER).await?;
+    let (pruned, bytes) = family.prune_half("a", NEVER).await?;
+    report.add("a prune", pruned, [None, None, on_line(bytes)]);
+    family.store("b", MOVED, weak, NEVER).await?;
+    let recoded = family.recode(NEVER).await?;
+    report.add("a recode", recoded, [None, None, on_line(MOVED)]);
+
+    let beside = |unkilled: Cost| [None, Some(1.2 * unkilled.bytes as f64 / 1e6), None];
+    family.set_uplink(SLOW_UPLINK);
+    report.add("a backup that is killed", family.store("c", 2 * MOVED + 1, usual, TEN_MINUTES).await?, beside(stored));
+    report.add("a prune that is killed", family.prune_half("c", TEN_MINUTES).await?.0, beside(pruned));
+    Ok(())
+}
+
+/// The cost that has grown most with ten times the size. Real time is left out, as it has the nodes' work too.
+fn greatest_growth(tenth: &[Figure], full: &[Figure]) -> Option<Figure> {
+    let costs = tenth.iter().zip(full).filter(|(small, _)| small.value > 0.0 && !small.case.contains("real time"));
+    let grown = costs.map(|(small, large)| Figure {
+        case: format!("the greatest growth: {}", large.case),
+        floor: Some(small.value),
+        goal: Some(Goal::AtMost(12.0)),
+        ..large.clone()
+    });
+    grown.max_by(|left, right| (left.ratio().unwrap_or(0.0)).total_cmp(&right.ratio().unwrap_or(0.0)))
+}

@@ -1,0 +1,260 @@
+//! A family's vault at its real size, among five homes with slow lines and spinning disks, in virtual time.
+//!
+//! The nodes and the client are the real ones, and all that they read or send is paid for in full. The laptop has a
+//! line of its own, so no node is in its house. As after `join`, a nightly device backs up, and a locked owner's key
+//! does the rest. The nodes' own background work is held back.
+
+#![allow(clippy::unwrap_used, reason = "a test harness")]
+
+mod archive;
+pub mod heap;
+mod hollow;
+mod jobs;
+mod spinning;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Result;
+use potluck::session::{Draft, Environment, Session, VaultFolder};
+use potluck::vault::keyfile::Protection;
+use potluck::vault::pack;
+use potluck::vault::snapshot::Snapshot;
+use potluck::vault::tree::Root;
+use potluck_node::config::{HttpAddress, Settings};
+use potluck_node::store::segments::disk::{Disk, DiskFile};
+use potluck_node::store::segments::format::SegmentHeader;
+use potluck_node::store::segments::log::{segment_name, segment_number};
+use potluck_node::store::segments::{Options, SegmentStore};
+use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::sync::Mutex;
+use potluck_proto::transport::{Endpoint, Executor};
+use tokio::time::Instant;
+
+use self::archive::Archive;
+pub use self::archive::Lists;
+use self::hollow::{Segment, Stripe};
+use self::spinning::{Head, Spinning};
+use crate::cluster::{Device, SimCluster};
+use crate::homes::UPLINK;
+use crate::sim::Network;
+
+/// Files in the vault at its full size.
+pub const FILES: u64 = 2_000_000;
+
+/// Five uplinks of 20 Mbit/s are the laptop's 100 down.
+const HOMES: usize = 5;
+const SNAPSHOTS: usize = 30;
+const CAPACITY: u64 = 8_000_000_000_000;
+const SHARDS_IN_SEGMENT: usize = 80;
+
+/// Bytes of shards that the week's sample takes.
+const SAMPLE_BYTES: f64 = 200e6;
+
+const HOST: &str = "laptop";
+const DAY_MS: u64 = 86_400_000;
+
+/// What a job has cost.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Cost {
+    /// The laptop's calls to nodes, of any kind.
+    pub requests: u64,
+    /// Bytes of those calls and their answers.
+    pub bytes: u64,
+    /// Seeks on all nodes.
+    pub seeks: u64,
+    /// The heap's greatest growth in bytes, the nodes' included; 0 without [`heap::Counting`].
+    pub memory: u64,
+    /// Virtual time, in which the processor and the laptop's disk take none.
+    pub time: Duration,
+    /// Real time of the whole simulation: an upper bound of what the laptop's processor and disk would add.
+    pub real_time: Duration,
+}
+
+/// The homes and the laptop.
+pub struct Family {
+    cluster: SimCluster,
+    heads: Vec<Arc<Head>>,
+    laptop: Laptop,
+    /// The folder that the nightly device backs up.
+    pictures: PathBuf,
+    /// A snapshot's tree with as many files, which restore without a request.
+    notes: Root,
+    /// When the week's housekeeping is to begin, which also picks its sample.
+    week_ms: u64,
+}
+
+struct Laptop {
+    environment: Environment,
+    line: IpAddr,
+    owner: VaultFolder,
+    /// Those of all sessions since the last measurement.
+    endpoints: Arc<Mutex<Vec<Endpoint>>>,
+    sessions: AtomicU64,
+}
+
+impl Laptop {
+    fn new(cluster: &mut SimCluster) -> Result<Self> {
+        let Device { mut environment, folder: owner, ips } = cluster.device(1_000)?;
+        ips.iter().for_each(|ip| cluster.network.move_in(*ip, ips[0]));
+        let (bind, endpoints) = (environment.bind.clone(), Arc::<Mutex<Vec<Endpoint>>>::default());
+        let all = endpoints.clone();
+        environment.bind =
+            Arc::new(move |key, gate, limits| bind(key, gate, limits).inspect(|new| all.lock().push(new.clone())));
+        Ok(Self { environment, line: ips[0], owner, endpoints, sessions: AtomicU64::new(0) })
+    }
+
+    fn environment(&self) -> Environment {
+        let number = self.sessions.fetch_add(1, Ordering::Relaxed);
+        Environment { seed: self.environment.seed.map(|seed| seed + (number << 16)), ..self.environment.clone() }
+    }
+
+    fn nightly(&self) -> VaultFolder {
+        self.owner.nightly_home().vault("default").unwrap()
+    }
+
+    async fn open(&self, folder: VaultFolder) -> Result<Session> {
+        Ok(Session::open(&self.environment(), folder, None).await?)
+    }
+}
+
+impl Family {
+    /// A vault with so many files, a multiple of 1,000. The laptop has never read or written any of it.
+    pub async fn new(network: Network, seed: u64, files: u64, lists: Lists) -> Result<Self> {
+        let quiet = Settings { http: Some(HttpAddress::Off), ..Settings::default() };
+        let mut cluster = SimCluster::found(network, seed, quiet.clone()).await?;
+        cluster.grow(HOMES, HOMES).await?;
+        cluster.settled(Duration::from_secs(60)).await?;
+        let (laptop, token, scheme) = (Laptop::new(&mut cluster)?, cluster.invite(true).await?, Scheme::new(3, 2)?);
+        let (owner, sheet) =
+            Session::create(&laptop.environment(), laptop.owner.clone(), &token, Protection::Bare, Some(scheme))
+                .await?;
+        let (pictures, week_ms) = (cluster.new_folder()?, owner.now_ms() + 7 * DAY_MS);
+
+        let key = sheet.secret.device("the archive's author");
+        let cert = DeviceCert::issue(&sheet.secret.signing(), key.public().into(), Rights::ALL, 0, 0);
+        let share = SAMPLE_BYTES / (archive::bytes_of(files) * scheme.n() as u64 / scheme.k() as u64) as f64;
+        let writer = pack::Writer { cert, key, born: 0 };
+        let mut archive = Archive::new(sheet.secret.keys(), writer, scheme, lists, (share, week_ms));
+        let roots = archive.write(&pictures, files, SNAPSHOTS).await?;
+        let notes = archive.notes(files).await?;
+
+        owner.lock(Protection::Bare).await?;
+        let token = owner.add_nightly().await?;
+        owner.close().await;
+        let year = Some(Span(Duration::from_secs(365 * 86_400)));
+        let capacity = Some(ByteSize(CAPACITY));
+        cluster.configure(Settings { capacity, survey_interval: year, scrub_time: year, ..quiet });
+        let heads = load(&mut cluster, &archive.stripes).await?;
+        drop(archive);
+
+        let family = Self { cluster, heads, laptop, pictures, notes, week_ms };
+        let (nightly, _) =
+            Session::join_vault(&family.laptop.environment(), family.laptop.nightly(), &token, Protection::Bare)
+                .await?;
+        family.commit(&nightly, roots).await?;
+        nightly.close().await;
+        (0..HOMES).for_each(|home| family.cluster.network.limit_uplink(family.cluster.ip(home), UPLINK, UPLINK / 10));
+        family.set_uplink(UPLINK);
+        Ok(family)
+    }
+
+    async fn commit(&self, nightly: &Session, roots: Vec<Root>) -> Result<()> {
+        let mut writer = nightly.writer().await?;
+        for (night, files) in roots.into_iter().enumerate() {
+            let snapshot = Snapshot {
+                files,
+                time_ms: nightly.now_ms() - (SNAPSHOTS - night) as u64 * DAY_MS,
+                host: HOST.into(),
+                device: Some(nightly.device()),
+                paths: vec![self.pictures.display().to_string().into()],
+                complete: true,
+                ..Snapshot::default()
+            };
+            writer.keep(&mut Draft::after(Some(&snapshot)), snapshot, None).await?;
+        }
+        Ok(writer.commit().await.map(drop)?)
+    }
+
+    /// Sets the laptop's uplink, in bytes per second.
+    pub fn set_uplink(&self, rate: u64) {
+        self.cluster.network.limit_uplink(self.laptop.line, rate, rate / 10);
+    }
+
+    /// Bytes of the laptop's own folder for the vault.
+    pub fn local_bytes(&self) -> Result<u64> {
+        bytes_in(self.laptop.owner.path())
+    }
+
+    async fn measure<T>(&self, job: impl Future<Output = Result<T>>) -> Result<(Cost, T)> {
+        let seeks = || self.heads.iter().map(|head| head.seeks.load(Ordering::Relaxed)).sum::<u64>();
+        self.laptop.endpoints.lock().clear();
+        let (began, really_began, before) = (Instant::now(), std::time::Instant::now(), seeks());
+        heap::begin();
+        let result = potluck_engine::os::simulated::on(HOST.into(), Box::pin(job)).await;
+        let (memory, time, real_time) = (heap::end(), began.elapsed(), really_began.elapsed());
+        let mut cost = Cost { seeks: seeks() - before, memory, time, real_time, ..Cost::default() };
+        for stats in self.laptop.endpoints.lock().drain(..).map(|endpoint| endpoint.stats()) {
+            (cost.requests, cost.bytes) = (cost.requests + stats.calls, cost.bytes + stats.bytes_in + stats.bytes_out);
+        }
+        Ok((cost, result?))
+    }
+}
+
+/// Restarts the nodes on spinning disks, each with its shards of these stripes.
+async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<Arc<Head>>> {
+    let ring = cluster.node(0).unwrap().core().membership.view().ring.clone();
+    let mut held = BTreeMap::<_, Vec<_>>::new();
+    for stripe in stripes {
+        let homes = ring.walk_stripe(&stripe.id, stripe.scheme()).take(stripe.scheme().n());
+        homes
+            .into_iter()
+            .enumerate()
+            .for_each(|(index, node)| held.entry(node).or_default().push((stripe.clone(), index)));
+    }
+    let mut heads = Vec::new();
+    for number in 0..HOMES {
+        cluster.stop(number).await;
+    }
+    for number in 0..HOMES {
+        let (written, head) = (cluster.disk(number).clone(), Head::new());
+        written.resize(CAPACITY);
+        let last = written.list()?.iter().filter_map(|name| segment_number(name)).max().unwrap();
+        let store = SegmentHeader::decode(&written.open(&segment_name(last))?.read_at(0..4096)?)?.store;
+        let made_up = held[&cluster.id(number)].chunks(SHARDS_IN_SEGMENT).zip(last + 1..).map(|(shards, number)| {
+            (segment_name(number), Arc::new(Segment::of(store, number, shards)) as Arc<dyn DiskFile>)
+        });
+        let disk = Spinning { written, made_up: made_up.collect(), head: head.clone() };
+        let options = Options {
+            capacity: CAPACITY,
+            segment_bytes: 64 << 20,
+            fresh: store,
+            trash_ms: 0,
+            clock: Arc::new(|| 0),
+            threaded: false,
+            index: None,
+            progress: Arc::default(),
+        };
+        let store = SegmentStore::open(Arc::new(disk), options)?;
+        head.rest();
+        cluster.start_on(number, store, Executor::timed(head.owed_ms.clone())).await?;
+        heads.push(head);
+    }
+    cluster.settled(Duration::from_secs(600)).await?;
+    cluster.until("the replicas settle", Duration::from_secs(600), crate::vaults::have_settled).await?;
+    Ok(heads)
+}
+
+fn bytes_in(folder: &Path) -> Result<u64> {
+    let size = |entry: std::fs::DirEntry| match entry.metadata()? {
+        metadata if metadata.is_dir() => bytes_in(&entry.path()),
+        metadata => Ok(metadata.len()),
+    };
+    std::fs::read_dir(folder)?.map(|entry| size(entry?)).sum()
+}

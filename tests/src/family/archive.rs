@@ -1,0 +1,334 @@
+//! Makes a family's files and their snapshots, without the bytes of the files.
+//!
+//! Trees and chunk lists are real. Chunks have their true number and length, but made-up ids, and their stripes hold
+//! zeros. Only the stripes that the week's sample will pick hold chunks that open. The local files are sparse.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use bytes::Bytes;
+use potluck::session::Portion;
+use potluck::vault::content::ContentBuilder;
+use potluck::vault::entry::{ChunkRef, Entry, Kind};
+use potluck::vault::keys::VaultKeys;
+use potluck::vault::pack::{self, spine_scheme};
+use potluck::vault::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
+use potluck::vault::seal::{OVERHEAD, Sealer};
+use potluck::vault::tree::{self, Change, Root};
+use potluck::vault::{NodeStore, StoredObject, VaultError};
+use potluck_proto::id::{ChunkId, Digest, StripeId};
+use potluck_proto::stripe::{Scheme, padded_len};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::hollow::{Shape, Stripe};
+use crate::vaults::noise;
+
+/// With these, 2 million files have 4 TB in 9 million chunks and 409,000 stripes. Each tenth file is large.
+const CHUNK: u64 = 444_444;
+const CHUNKS_OF_LARGE: u64 = 36;
+const CHUNKS_IN_STRIPE: u32 = 22;
+
+const STORED_CHUNK: u32 = CHUNK as u32 + OVERHEAD as u32;
+
+/// Where a stripe's chunks end, and a chunk list may lie.
+const LIST_AT: u32 = (CHUNKS_IN_STRIPE * STORED_CHUNK).next_multiple_of(64);
+
+const FILES_IN_FOLDER: u64 = 500;
+
+/// The tree is written after so many files, as by the checkpoint of a backup.
+const FILES_IN_CHECKPOINT: u64 = 1000;
+
+/// The least length of a stripe with tree nodes. A hollow shard must be long enough to be aligned.
+const SPINE_LEAST: usize = 512 << 10;
+
+const MODIFIED: Duration = Duration::from_secs(1_600_000_000);
+
+/// Where chunk lists are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lists {
+    /// With the tree nodes.
+    InSpine,
+    /// Each beside its file's last chunk, as up to version 0.3.
+    Scattered,
+}
+
+/// The stripes that a sample takes for certain, and those that it may take.
+type Sampled = [Portion; 2];
+
+/// A stripe that is being filled.
+struct Open {
+    sequence: u64,
+    bytes: Vec<u8>,
+}
+
+/// A file whose chunks have their places. Its list may be stored already.
+enum Packed {
+    Listed(Entry),
+    Unlisted(ContentBuilder),
+}
+
+pub(super) struct Archive {
+    keys: VaultKeys,
+    sealer: Sealer,
+    writer: pack::Writer,
+    rng: StdRng,
+    lists: Lists,
+    sampled: Sampled,
+    shape: (Scheme, Arc<Shape>),
+    /// The data stripe: its chunks so far, and whether they are real.
+    data: (Open, u32, bool),
+    spine: Open,
+    /// By sequence number; `None` while the stripe is open.
+    ids: Vec<Option<StripeId>>,
+    nodes: HashMap<Digest, Bytes>,
+    is_storing_list: bool,
+    /// The share of stripes with real chunks.
+    share: f64,
+    pub(super) stripes: Vec<Arc<Stripe>>,
+}
+
+/// Bytes of data in the stripes of so many files.
+pub(super) fn bytes_of(files: u64) -> u64 {
+    let chunks = files / 10 * (9 + CHUNKS_OF_LARGE);
+    chunks / u64::from(CHUNKS_IN_STRIPE) * padded_len(LIST_AT as usize) as u64
+}
+
+impl Archive {
+    /// A sample with this seed is to take about this `share` of the stripes.
+    pub(super) fn new(keys: VaultKeys, writer: pack::Writer, scheme: Scheme, lists: Lists, sample: (f64, u64)) -> Self {
+        let (share, seed) = sample;
+        let open = |sequence| Open { sequence, bytes: Vec::new() };
+        Self {
+            sealer: Sealer::new(&keys).unwrap(),
+            keys,
+            writer,
+            rng: StdRng::seed_from_u64(seed),
+            lists,
+            sampled: [0.8, 2.0].map(|factor| Portion::random(share * factor, seed)),
+            shape: (scheme, Shape::new(scheme, padded_len(LIST_AT as usize))),
+            data: (open(0), 0, false),
+            spine: open(1),
+            ids: vec![None; 2],
+            nodes: HashMap::new(),
+            is_storing_list: false,
+            share,
+            stripes: Vec::new(),
+        }
+    }
+
+    /// Makes the files in `folder`, and returns the trees of so many nights. Each changes a file in 20,000.
+    pub(super) async fn write(&mut self, folder: &Path, files: u64, nights: usize) -> Result<Vec<Root>> {
+        let (mut root, keys) = (None, self.keys.clone());
+        for first in (0..files).step_by(FILES_IN_CHECKPOINT as usize) {
+            let mut batch = Vec::new();
+            for number in first..files.min(first + FILES_IN_CHECKPOINT) {
+                batch.push((number, self.content(number).await?));
+            }
+            let mut changes = Vec::new();
+            for (number, content) in batch {
+                changes.extend(make_file(folder, number)?);
+                changes.push((key(folder, &name(number)), Some(self.entry(content).await?)));
+            }
+            changes.sort_by(|left, right| left.0.cmp(&right.0));
+            root = tree::apply(self, &keys, &root, changes).await?;
+            self.close_spine()?;
+        }
+        let mut roots = vec![self.settled(&root)];
+        for _ in 1..nights {
+            let mut changes = std::collections::BTreeMap::new();
+            for _ in 0..files.div_ceil(20_000) {
+                let number = self.rng.random_range(0..files / 10) * 10 + 1;
+                let content = self.content(number).await?;
+                changes.insert(key(folder, &name(number)), Some(self.entry(content).await?));
+            }
+            // Nothing is to be worth repacking.
+            while self.data.1 < CHUNKS_IN_STRIPE {
+                let (number, content) = (self.rng.random_range(0..files / 10) * 10 + 2, self.content(2).await?);
+                changes.insert(key(folder, &name(number)), Some(self.entry(content).await?));
+            }
+            root = tree::apply(self, &keys, &root, changes).await?;
+            self.close_spine()?;
+            roots.push(self.settled(&root));
+        }
+        Ok(roots)
+    }
+
+    /// A tree of so many files that lie in their entries, below the folder `notes`.
+    pub(super) async fn notes(&mut self, files: u64) -> Result<Root> {
+        let note = |number: u64| {
+            let entry = Entry { mode: 0o644, ..Entry::inline(Kind::File, number.to_le_bytes().to_vec()) };
+            (format!("notes/{}", name(number)).into(), Some(entry))
+        };
+        let keys = self.keys.clone();
+        let root = tree::apply(self, &keys, &None, (0..files).map(note)).await?;
+        self.close_spine()?;
+        Ok(self.settled(&root))
+    }
+
+    fn settled(&self, root: &Root) -> Root {
+        let mut root = root.clone()?;
+        root.pointer = root.pointer.resolve(|sequence| self.ids[sequence as usize]).ok()?.into();
+        Some(root)
+    }
+
+    async fn content(&mut self, number: u64) -> Result<Packed> {
+        let mut content = ContentBuilder::new();
+        for _ in 0..chunks_of(number) {
+            let chunk = self.chunk()?;
+            content.push_ref(self, chunk).await?;
+        }
+        match self.lists {
+            Lists::Scattered => Ok(Packed::Listed(self.entry(Packed::Unlisted(content)).await?)),
+            Lists::InSpine => Ok(Packed::Unlisted(content)),
+        }
+    }
+
+    async fn entry(&mut self, file: Packed) -> Result<Entry> {
+        let content = match file {
+            Packed::Listed(entry) => return Ok(entry),
+            Packed::Unlisted(content) => content,
+        };
+        self.is_storing_list = true;
+        let (size, content) = content.finish(self).await?;
+        self.is_storing_list = false;
+        Ok(Entry { size, content, ..modified(Entry::inline(Kind::File, Bytes::new())) })
+    }
+
+    fn chunk(&mut self) -> Result<ChunkRef> {
+        if self.data.1 == CHUNKS_IN_STRIPE {
+            self.close_data()?;
+        }
+        let (open, count, is_real) = &mut self.data;
+        let (mut id, mut hash) = (ChunkId(self.rng.random()), Digest(self.rng.random()));
+        if *is_real {
+            let chunk = self.sealer.seal(&noise(self.rng.random(), CHUNK as usize))?;
+            open.bytes.extend(chunk.stored()?);
+            (id, hash) = (chunk.id, chunk.hash);
+        }
+        let (stripe, offset) = (StripeRef::Open(open.sequence), *count * STORED_CHUNK);
+        *count += 1;
+        Ok(ChunkRef { id, size: CHUNK, pointer: PendingPointer { stripe, offset, len: STORED_CHUNK, hash } })
+    }
+
+    fn next_open(&mut self) -> Open {
+        self.ids.push(None);
+        Open { sequence: self.ids.len() as u64 - 1, bytes: Vec::new() }
+    }
+
+    fn close_data(&mut self) -> Result<()> {
+        let next = (self.next_open(), 0, self.rng.random_bool(self.share));
+        let (mut open, _, is_real) = std::mem::replace(&mut self.data, next);
+        let [certain, possible] = self.sampled;
+        if is_real {
+            open.bytes.resize(padded_len(LIST_AT as usize), 0);
+            self.finish(&self.shape.1.clone(), 0, open, |id| certain.has(id))
+        } else {
+            self.finish(&self.shape.1.clone(), LIST_AT as usize, open, |id| !possible.has(id))
+        }
+    }
+
+    fn close_spine(&mut self) -> Result<()> {
+        if self.spine.bytes.is_empty() {
+            return Ok(());
+        }
+        let next = self.next_open();
+        let mut open = std::mem::replace(&mut self.spine, next);
+        open.bytes.resize(padded_len(open.bytes.len().max(SPINE_LEAST)), 0);
+        self.finish(&Shape::new(spine_scheme(self.shape.0), open.bytes.len()), 0, open, |_| true)
+    }
+
+    fn finish(
+        &mut self,
+        shape: &Arc<Shape>,
+        offset: usize,
+        open: Open,
+        fits: impl Fn(&StripeId) -> bool,
+    ) -> Result<()> {
+        let stripe = Stripe::code(shape, (offset, &open.bytes), (&self.writer, open.sequence), fits)?;
+        self.ids[open.sequence as usize] = Some(stripe.id);
+        self.stripes.push(Arc::new(stripe));
+        Ok(())
+    }
+
+    fn place(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer)> {
+        let is_beside_data = self.is_storing_list && self.lists == Lists::Scattered && !self.data.2;
+        if self.spine.bytes.len() >= 8 << 20 {
+            self.close_spine()?;
+        }
+        let own = if is_beside_data { self.data.0.sequence } else { self.spine.sequence };
+        if object.encode(&Within(own, &self.ids)).is_err() {
+            self.close_data()?;
+        }
+        let (id, plain) = (object.id(&self.keys), object.encode(&Within(own, &self.ids))?);
+        let sealed = self.sealer.seal_object(id, &plain)?;
+        let offset = if is_beside_data { LIST_AT } else { self.spine.bytes.len() as u32 };
+        let open = if is_beside_data { &mut self.data.0 } else { &mut self.spine };
+        open.bytes.extend(sealed.stored()?);
+        if !self.is_storing_list {
+            self.nodes.insert(sealed.hash, plain.into());
+        }
+        let len = sealed.stored_len() as u32;
+        Ok((id, PendingPointer { stripe: StripeRef::Open(own), offset, len, hash: sealed.hash }))
+    }
+}
+
+/// The stripe with this sequence number, as the place of an object.
+struct Within<'a>(u64, &'a [Option<StripeId>]);
+
+impl Place for Within<'_> {
+    fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
+        match stripe {
+            StripeRef::Sealed(id) => Ok(Location::Stripe(id)),
+            StripeRef::Open(sequence) if sequence == self.0 => Ok(Location::Own),
+            StripeRef::Open(sequence) => self.1[sequence as usize].map(Location::Stripe).ok_or(Unsealed(sequence)),
+        }
+    }
+}
+
+impl NodeStore for Archive {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        Ok(self.nodes[&pointer.hash].clone())
+    }
+
+    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        self.place(object).map_err(|error| VaultError::Store(error.into()))
+    }
+}
+
+fn chunks_of(number: u64) -> u64 {
+    if number.is_multiple_of(10) { CHUNKS_OF_LARGE } else { 1 }
+}
+
+fn name(number: u64) -> String {
+    format!("album-{:04}/IMG_{number:07}.jpg", number / FILES_IN_FOLDER)
+}
+
+fn key(folder: &Path, name: &str) -> Bytes {
+    format!("{}/{name}", folder.display()).split_off(1).into()
+}
+
+fn modified(entry: Entry) -> Entry {
+    Entry { mode: 0o644, mtime_ns: MODIFIED.as_nanos() as i64, ..entry }
+}
+
+/// Makes a sparse file. After the last of a folder, returns that folder's entry.
+fn make_file(folder: &Path, number: u64) -> Result<Option<Change>> {
+    let (name, time) = (name(number), SystemTime::UNIX_EPOCH + MODIFIED);
+    let album = &name[..=name.find('/').unwrap()];
+    if number.is_multiple_of(FILES_IN_FOLDER) {
+        fs::create_dir_all(folder.join(album))?;
+    }
+    let file = File::create(folder.join(&name))?;
+    file.set_len(chunks_of(number) * CHUNK)?;
+    file.set_modified(time)?;
+    if !(number + 1).is_multiple_of(FILES_IN_FOLDER) {
+        return Ok(None);
+    }
+    File::open(folder.join(album))?.set_modified(time)?;
+    Ok(Some((key(folder, album), Some(modified(Entry::dir())))))
+}

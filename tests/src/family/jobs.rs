@@ -1,0 +1,237 @@
+//! What a family does with its vault. Each job opens its own session, as a process would, and checks its result.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use potluck::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
+use potluck::session::{Home, Progress, Session, VaultFolder};
+use potluck::vault::entry::Entry;
+use potluck::vault::snapshot::Snapshot;
+use potluck_engine::tasks::Unobserved;
+use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
+use potluck_engine::tasks::prune::{Prune, PruneOptions};
+use potluck_engine::tasks::recode::Recode;
+use potluck_engine::tasks::status::Status;
+use potluck_proto::stripe::Scheme;
+use tokio::time::{sleep, timeout};
+
+use super::{Cost, Family};
+use crate::vaults::noise;
+
+/// Bytes of a new photo. It has a chunk list.
+const PHOTO: u64 = 6_000_000;
+
+/// Bytes of a file that is stored to be moved.
+const DOCUMENT: u64 = 1_000_000;
+
+/// A job that is killed more often than this does not end.
+const KILLS: usize = 100;
+
+fn write_files(folder: &Path, seed: u64, count: u64, len: u64) -> Result<()> {
+    fs::create_dir_all(folder)?;
+    (0..count).try_for_each(|it| Ok(fs::write(folder.join(format!("{it:06}")), noise(seed << 32 | it, len as usize))?))
+}
+
+impl Family {
+    async fn with<T>(&self, folder: VaultFolder, job: impl AsyncFnOnce(&Session) -> Result<T>) -> Result<T> {
+        let session = self.laptop.open(folder).await?;
+        let result = job(&session).await;
+        session.close().await;
+        result
+    }
+
+    /// Runs a job, kills it after `every`, and runs it again until it ends.
+    async fn killed<T>(&self, every: Duration, job: impl AsyncFn() -> Result<T>) -> Result<T> {
+        for _ in 0..KILLS {
+            if let Ok(result) = timeout(every, Box::pin(job())).await {
+                return result;
+            }
+            self.laptop.endpoints.lock().iter().for_each(|endpoint| endpoint.abort());
+        }
+        anyhow::bail!("a job has not ended in {KILLS} runs")
+    }
+
+    /// Returns the snapshot's id, and the bytes of the files that were read.
+    async fn back_up(&self, device: VaultFolder, folder: &Path) -> Result<(String, u64)> {
+        self.with(device, async |session| {
+            let source = Source::files(&[folder.into()])?;
+            let backup = Backup::new(session, &source, BackupOptions::default());
+            let done = backup.run(&backup.start(&Unobserved).await?, session.writer().await?, &Unobserved).await?;
+            ensure!(done.complete && done.stats.left_out == 0, "{done:?}");
+            Ok((done.id, done.stats.bytes))
+        })
+        .await
+    }
+
+    /// A night's backup with so many new photos. Also returns their bytes.
+    pub async fn night(&self, photos: u64) -> Result<(Cost, u64)> {
+        if photos > 0 {
+            let number = fs::read_dir(&self.pictures)?.count() as u64;
+            write_files(&self.pictures.join(format!("new-{number}")), number, photos, PHOTO)?;
+        }
+        let (cost, (_, read)) = self.measure(self.back_up(self.laptop.nightly(), &self.pictures)).await?;
+        ensure!(read == photos * PHOTO, "a backup has read {read} bytes");
+        Ok((cost, read))
+    }
+
+    /// The plan of a prune.
+    pub async fn plan(&self) -> Result<Cost> {
+        let plan = self.with(self.laptop.owner.clone(), async |session| {
+            Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?)
+        });
+        let (cost, plan) = self.measure(plan).await?;
+        ensure!(plan.losses.all.is_empty() && plan.stripes > 0, "{:?}", plan.losses);
+        Ok(cost)
+    }
+
+    /// A week's sample and plan of a prune, and a look for deletions.
+    pub async fn week(&self) -> Result<Cost> {
+        let week = self.with(self.laptop.owner.clone(), async |session| {
+            let (keep, begun_ms, mut chores) = (Some(Keep::default()), self.week_ms, Chores::default());
+            let housekeeping = Housekeeping { session, made: &[], begun_ms, keep, observer: &Unobserved };
+            let said = housekeeping.run(&mut chores).await;
+            ensure!(said == ["Read a sample back: it is sound."], "{said:?}");
+            look(session).await
+        });
+        let (cost, deletions) = self.measure(week).await?;
+        ensure!(deletions == 0, "a large deletion was found");
+        Ok(cost)
+    }
+
+    /// Forgets most snapshots and prunes. Returns the cost of the first look, which must find that.
+    pub async fn look_after_deletion(&self) -> Result<Cost> {
+        self.with(self.laptop.owner.clone(), async |session| {
+            let mut writer = session.writer().await?;
+            let all = session.snapshots(writer.settle().await?).await?;
+            sleep(Duration::from_secs(5)).await;
+            writer.forget(all[..all.len() * 2 / 3].iter().map(|kept| kept.key.clone())).await?;
+            writer.commit().await?;
+            prune(session).await
+        })
+        .await?;
+        let (cost, deletions) = self.measure(self.with(self.laptop.owner.clone(), look)).await?;
+        ensure!(deletions > 0, "the deletion was not found");
+        Ok(cost)
+    }
+
+    /// The owner backs up so many new bytes with this scheme, and is killed after `every`.
+    pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<Cost> {
+        let (folder, owner) = (self.pictures.with_extension(name), || self.laptop.owner.clone());
+        write_files(&folder, bytes + scheme.m() as u64, bytes / DOCUMENT, DOCUMENT)?;
+        let set = async |scheme| self.with(owner(), async |it| Ok(it.set_scheme(Some(scheme))?)).await;
+        set(scheme).await?;
+        let (cost, _) = self.measure(self.killed(every, async || self.back_up(owner(), &folder).await)).await?;
+        set(Scheme::new(3, 2)?).await?;
+        Ok(cost)
+    }
+
+    /// Deletes every other file of what was stored under this name, and prunes. Also returns the bytes that moved.
+    pub async fn prune_half(&self, name: &str, every: Duration) -> Result<(Cost, u64)> {
+        let (folder, owner) = (self.pictures.with_extension(name), || self.laptop.owner.clone());
+        let count = fs::read_dir(&folder)?.count();
+        (0..count).step_by(2).try_for_each(|number| fs::remove_file(folder.join(format!("{number:06}"))))?;
+        let (_, (id, _)) = self.measure(self.back_up(owner(), &folder)).await?;
+        let moves = self.with(owner(), async |session| {
+            let mut writer = session.writer().await?;
+            let all = session.snapshots(writer.settle().await?).await?;
+            let newest = all.iter().find(|kept| kept.id == id).context("the backup is not listed")?;
+            let older = all.iter().filter(|kept| kept.snapshot.paths == newest.snapshot.paths && kept.id != id);
+            writer.forget(older.map(|kept| kept.key.clone())).await?;
+            writer.commit().await?;
+            Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?.moves)
+        });
+        let moves = moves.await?;
+        ensure!(moves >= count as u64 * DOCUMENT * 2 / 5, "only {moves} bytes are to move");
+        Ok((self.measure(self.killed(every, async || self.with(owner(), prune).await)).await?.0, moves))
+    }
+
+    /// Stores the weak data again, and is killed after `every`.
+    pub async fn recode(&self, every: Duration) -> Result<Cost> {
+        let recode = async |session: &Session| {
+            let mut recode = Recode::plan(session, &session.state().await?, &Unobserved).await?;
+            let done = recode.run(session.writer().await?, &Progress::default(), &Unobserved).await?;
+            ensure!(done.weak == 0 && done.left == 0, "{done:?}");
+            Ok(())
+        };
+        Ok(self.measure(self.killed(every, async || self.with(self.laptop.owner.clone(), recode).await)).await?.0)
+    }
+
+    /// Kills a restore after three quarters of the files, and resumes it until it writes a new one.
+    ///
+    /// These files are tiny. So it also returns how many of them were read again, for the caller to charge.
+    pub async fn resumed_restore(&self) -> Result<(Cost, u64)> {
+        let target = self.cluster.new_folder()?;
+        let files = self.notes.as_ref().context("no files")?.count;
+        let done = files * 3 / 4;
+        self.measure(self.restore_until(&target, done, true)).await?;
+        let read_before = count_read(&target)?;
+        let (cost, ()) = self.measure(self.restore_until(&target, count_files(&target)? + 1, false)).await?;
+        let read = count_read(&target)?;
+        fs::read(target.join("notes/album-0000/IMG_0000000.jpg"))?;
+        ensure!(count_read(&target)? > 0, "this file system does not note when a file is read");
+        fs::remove_dir_all(&target)?;
+        Ok((cost, read - read_before))
+    }
+
+    /// Restores until so many files are dealt with. If it `rests`, some minutes pass before the last tenth of a percent.
+    async fn restore_until(&self, target: &Path, files: u64, rests: bool) -> Result<()> {
+        let session = self.laptop.open(self.laptop.owner.clone()).await?;
+        let snapshot = Snapshot { files: self.notes.clone(), ..Snapshot::default() };
+        let (reader, done) = (session.reader(&session.state().await?.at(&snapshot)), AtomicU64::new(0));
+        let reporter =
+            |event: Event<'_>| _ = done.fetch_add(matches!(event, Event::Advanced(_)).into(), Ordering::Relaxed);
+        let (home, options) = (Home::at(self.laptop.owner.path().into()), RestoreOptions::default());
+        let selection = Selection::new(&snapshot, vec![("notes/".into(), Entry::dir())]);
+        selection.size(&reader).await?;
+        let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &reporter };
+        let mut restore = Box::pin(restore.snapshot(&selection, target));
+        for (count, rest) in [(files - files / 1000, if rests { 120 } else { 0 }), (files, 0)] {
+            let is_there = || done.load(Ordering::Relaxed) >= count;
+            let step = std::future::poll_fn(|context| match restore.as_mut().poll(context) {
+                std::task::Poll::Pending if is_there() => std::task::Poll::Ready(None),
+                polled => polled.map(Some),
+            });
+            ensure!(step.await.transpose()?.is_none(), "the restore has ended before it could be killed");
+            sleep(Duration::from_secs(rest)).await;
+        }
+        self.laptop.endpoints.lock().iter().for_each(|endpoint| endpoint.abort());
+        Ok(())
+    }
+}
+
+/// Returns the number of large deletions that a status finds.
+async fn look(session: &Session) -> Result<usize> {
+    let mut status = Status::default();
+    status.ask(session, &Unobserved).await?;
+    let guard = status.guard.context("no guard")?;
+    ensure!(guard.searched && guard.misled_since_ms.is_none(), "{guard:?}");
+    Ok(guard.large_deletions.len())
+}
+
+async fn prune(session: &Session) -> Result<()> {
+    let prune = Prune::plan(session, &PruneOptions::default(), &Unobserved).await?.accept().await?;
+    let done = prune.run(&Progress::default(), &Unobserved).await?;
+    ensure!(done.unmoved.is_none(), "{done:?}");
+    Ok(())
+}
+
+fn count_files(target: &Path) -> Result<u64> {
+    count(target, |_| true)
+}
+
+/// A restored file has the access time of its writing, or an earlier one, until it is read.
+fn count_read(target: &Path) -> Result<u64> {
+    use std::os::unix::fs::MetadataExt;
+    count(target, |file| (file.atime(), file.atime_nsec()) > (file.ctime(), file.ctime_nsec()))
+}
+
+fn count(folder: &Path, counts: fn(&fs::Metadata) -> bool) -> Result<u64> {
+    let below = |entry: fs::DirEntry| match entry.metadata()? {
+        metadata if metadata.is_dir() => count(&entry.path(), counts),
+        metadata => Ok(counts(&metadata).into()),
+    };
+    fs::read_dir(folder)?.map(|entry| below(entry?)).sum()
+}

@@ -1,0 +1,143 @@
+//! A node's spinning disk in virtual time: one head, 100 seeks a second. It adds made-up segments to a simulated disk.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_node::store::segments::disk::faults::FaultyDisk;
+use potluck_node::store::segments::disk::{Disk, DiskFile, Space};
+use potluck_proto::buffers::Pool;
+use potluck_proto::sync::Mutex;
+use tokio::time::Instant;
+
+use super::heap::uncounted;
+
+const SEEK: Duration = Duration::from_millis(10);
+const BYTES_PER_SECOND: f64 = 150e6;
+
+/// The head passes over so many bytes without a seek.
+const TRACK: u64 = 1 << 20;
+
+/// The disk's head.
+pub(super) struct Head {
+    /// The file and the offset at which it is, and when it will have done all that was asked of it.
+    state: Mutex<(Arc<str>, u64, Instant)>,
+    pub(super) seeks: AtomicU64,
+    /// Milliseconds until the latest access ends, for the node's executor.
+    pub(super) owed_ms: Arc<AtomicU64>,
+}
+
+impl Head {
+    pub(super) fn new() -> Arc<Self> {
+        let state = Mutex::new(("".into(), 0, Instant::now()));
+        Arc::new(Self { state, seeks: AtomicU64::new(0), owed_ms: Arc::default() })
+    }
+
+    fn pass(&self, name: &Arc<str>, range: Range<u64>) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        let seeks = state.0 != *name || !(state.1..state.1 + TRACK).contains(&range.start);
+        let reading = Duration::from_secs_f64((range.end - range.start) as f64 / BYTES_PER_SECOND);
+        *state = (name.clone(), range.end, state.2.max(now) + SEEK * seeks.into() + reading);
+        self.seeks.fetch_add(seeks.into(), Ordering::Relaxed);
+        self.owed_ms.store((state.2 - now).as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Forgets the work of a node's start.
+    pub(super) fn rest(&self) {
+        self.state.lock().2 = Instant::now();
+        self.owed_ms.store(0, Ordering::Relaxed);
+    }
+}
+
+pub(super) struct Spinning {
+    pub(super) written: FaultyDisk,
+    pub(super) made_up: BTreeMap<String, Arc<dyn DiskFile>>,
+    pub(super) head: Arc<Head>,
+}
+
+struct File {
+    name: Arc<str>,
+    bytes: Arc<dyn DiskFile>,
+    head: Arc<Head>,
+}
+
+impl Spinning {
+    fn timed(&self, name: &str, bytes: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        Arc::new(File { name: name.into(), bytes, head: self.head.clone() })
+    }
+}
+
+impl Disk for Spinning {
+    fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.timed(name, uncounted(|| self.written.create(name, room))?))
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(self.timed(name, self.made_up.get(name).cloned().map_or_else(|| self.written.open(name), Ok)?))
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let mut names = self.written.list()?;
+        names.extend(self.made_up.keys().cloned());
+        names.sort();
+        Ok(names)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.written.rename(from, to)
+    }
+
+    fn cut(&self, name: &str, len: u64) -> io::Result<()> {
+        uncounted(|| self.written.cut(name, len))
+    }
+
+    fn unlink(&self, name: &str) -> io::Result<()> {
+        uncounted(|| self.written.unlink(name))
+    }
+
+    fn sync_folder(&self) -> io::Result<()> {
+        uncounted(|| self.written.sync_folder())
+    }
+
+    fn space(&self) -> io::Result<Space> {
+        self.written.space()
+    }
+
+    fn pool(&self) -> &Pool {
+        self.written.pool()
+    }
+
+    fn describe(&self) -> &'static str {
+        "a simulated spinning disk"
+    }
+}
+
+impl DiskFile for File {
+    fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
+        self.head.pass(&self.name, offset..offset + parts.iter().map(|part| part.len() as u64).sum::<u64>());
+        uncounted(|| self.bytes.write_at(offset, parts))
+    }
+
+    fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
+        self.head.pass(&self.name, range.clone());
+        self.bytes.read_at(range)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        // The file system's journal lies elsewhere.
+        self.head.pass(&"".into(), 0..0);
+        uncounted(|| self.bytes.sync_data())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.bytes.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        uncounted(|| self.bytes.set_len(len))
+    }
+}
