@@ -170,6 +170,10 @@ fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> R
 /// hidden stripe is reported as absent.
 fn foreign(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
     let Some(vault) = asks else { return Ok(false) };
+    // The header would cost a seek. Only the oldest records name no vault.
+    if let Some(held) = core.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
+        return Ok(held.vault != VaultTag::from(&vault));
+    }
     match core.store.header(stripe) {
         Ok(header) => Ok(header.vault != vault),
         // With its header unreadable, the stripe is only of use to repair.
