@@ -84,6 +84,16 @@ fn create(path: &Path) -> io::Result<File> {
     os::shut_out_others(path).map(|()| made)
 }
 
+/// Creates a private folder in an existing one, unless it is there. If root creates it, it goes to that one's owner.
+pub fn make_inner_folder(folder: &Path) -> io::Result<()> {
+    if !folder.exists() {
+        folder.parent().map_or(Ok(()), |above| above.metadata().map(drop))?;
+        os::make_private_folder(folder)?;
+        os::hand_over(&os::open_folder(folder)?, folder);
+    }
+    Ok(())
+}
+
 /// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
 /// root, so that nobody else gets its keys. The new parents go to the user, who needs them too.
 pub fn make_folder(folder: &Path) -> io::Result<()> {

@@ -98,8 +98,12 @@ reverted() {
     eventually sees 1 1
 }
 
-# The night's index of chunks has more than its header.
-has_indexed() { [ "$(stat -c %s night/default/chunks)" -gt 116 ]; }
+# The night's catalog has some chunks.
+has_indexed() {
+    python3 -c 'import sqlite3, sys
+sys.exit(not sqlite3.connect(f"file:{sys.argv[1]}?mode=ro", uri=True).execute("SELECT 1 FROM packs").fetchone())' \
+        night/default/catalog/1.db 2>/dev/null
+}
 
 killed_backup() {
     potluck backup -q --home night --stdin-name dump --stdin-command 'cat dump; until [ -e go ]; do sleep 0.1; done' &

@@ -26,7 +26,7 @@ use potluck::vault::pack;
 use potluck::vault::snapshot::Snapshot;
 use potluck::vault::tree::Root;
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::store::segments::disk::{Disk, DiskFile};
+use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk};
 use potluck_node::store::segments::format::SegmentHeader;
 use potluck_node::store::segments::log::{segment_name, segment_number};
 use potluck_node::store::segments::{Options, SegmentStore};
@@ -65,7 +65,9 @@ const DAY_MS: u64 = 86_400_000;
 pub struct Cost {
     /// The laptop's calls to nodes, of any kind.
     pub requests: u64,
-    /// Bytes of those calls and their answers.
+    /// Those of them that read a shard or its header.
+    pub reads: u64,
+    /// Bytes of the calls and their answers.
     pub bytes: u64,
     /// Seeks on all nodes.
     pub seeks: u64,
@@ -127,6 +129,7 @@ impl Laptop {
 impl Family {
     /// A vault with so many files, a multiple of 1,000. The laptop has never read or written any of it.
     pub async fn new(network: Network, seed: u64, files: u64, lists: Lists) -> Result<Self> {
+        network.limit_packets(1472);
         let quiet = Settings { http: Some(HttpAddress::Off), ..Settings::default() };
         let mut cluster = SimCluster::found(network, seed, quiet.clone()).await?;
         cluster.grow(HOMES, HOMES).await?;
@@ -161,7 +164,7 @@ impl Family {
         family.commit(&nightly, roots).await?;
         nightly.close().await;
         (0..HOMES).for_each(|home| family.cluster.network.limit_uplink(family.cluster.ip(home), UPLINK, UPLINK / 10));
-        family.set_uplink(UPLINK);
+        family.cluster.network.limit_uplink(family.laptop.line, UPLINK, UPLINK / 10);
         Ok(family)
     }
 
@@ -182,24 +185,28 @@ impl Family {
         Ok(writer.commit().await.map(drop)?)
     }
 
-    /// Sets the laptop's uplink, in bytes per second.
-    pub fn set_uplink(&self, rate: u64) {
-        self.cluster.network.limit_uplink(self.laptop.line, rate, rate / 10);
-    }
-
     /// Bytes of the laptop's own folder for the vault.
     pub fn local_bytes(&self) -> Result<u64> {
         bytes_in(self.laptop.owner.path())
     }
 
+    /// The reads of shards that all nodes have answered so far.
+    fn reads(&self) -> u64 {
+        let pages = self.cluster.running().map(|node| node.core().metrics.text(Duration::ZERO, Duration::ZERO));
+        let all = pages.collect::<String>();
+        let lines = all.lines().filter(|line| line.starts_with("potluck_requests_total{call=\"get_shard\""));
+        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    }
+
     async fn measure<T>(&self, job: impl Future<Output = Result<T>>) -> Result<(Cost, T)> {
         let seeks = || self.heads.iter().map(|head| head.seeks.load(Ordering::Relaxed)).sum::<u64>();
         self.laptop.endpoints.lock().clear();
-        let (began, really_began, before) = (Instant::now(), std::time::Instant::now(), seeks());
+        let (began, really_began, before, read) = (Instant::now(), std::time::Instant::now(), seeks(), self.reads());
         heap::begin();
         let result = potluck_engine::os::simulated::on(HOST.into(), Box::pin(job)).await;
         let (memory, time, real_time) = (heap::end(), began.elapsed(), really_began.elapsed());
-        let mut cost = Cost { seeks: seeks() - before, memory, time, real_time, ..Cost::default() };
+        let mut cost =
+            Cost { reads: self.reads() - read, seeks: seeks() - before, memory, time, real_time, ..Cost::default() };
         for stats in self.laptop.endpoints.lock().drain(..).map(|endpoint| endpoint.stats()) {
             (cost.requests, cost.bytes) = (cost.requests + stats.calls, cost.bytes + stats.bytes_in + stats.bytes_out);
         }
@@ -223,8 +230,13 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
         cluster.stop(number).await;
     }
     for number in 0..HOMES {
-        let (written, head) = (cluster.disk(number).clone(), Head::new());
-        written.resize(CAPACITY);
+        // The cluster's own disks keep each byte twice in memory.
+        let (before, written, head) =
+            (cluster.disk(number).clone(), FolderDisk::open(&cluster.new_folder()?)?, Head::new());
+        for name in before.list()? {
+            let bytes = before.open(&name).and_then(|file| file.read_at(0..file.len()?))?;
+            written.create(&name, 0)?.write_at(0, &[&bytes])?;
+        }
         let last = written.list()?.iter().filter_map(|name| segment_number(name)).max().unwrap();
         let store = SegmentHeader::decode(&written.open(&segment_name(last))?.read_at(0..4096)?)?.store;
         let made_up = held[&cluster.id(number)].chunks(SHARDS_IN_SEGMENT).zip(last + 1..).map(|(shards, number)| {

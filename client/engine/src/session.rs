@@ -42,18 +42,20 @@ pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
+pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::home::{Home, HomeError, VaultFolder};
 pub use self::local::previews::Preview;
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::read::file::{FileReader, FileStream};
 pub use self::read::holes::{Holes, is_zeros};
+pub use self::read::portion::Portion;
 pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
 pub use self::upkeep::charter::Guard;
-pub use self::upkeep::checking::{Checked, Lacking, Portion};
+pub use self::upkeep::checking::{Checked, Lacking};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
 pub use self::upkeep::lost_state::LostState;
@@ -61,12 +63,15 @@ pub use self::upkeep::pruning::{Plan, Pruned};
 pub use self::upkeep::recoding::Weak;
 pub use self::upkeep::repack::Moved;
 pub use self::upkeep::undoing::{Undo, Undone};
+pub(crate) use self::write::chunks::Chunks;
+pub(crate) use self::write::copying::Copying;
 pub use self::write::group::{Group, GroupError};
 pub use self::write::objects;
 pub use self::write::outcome::{Committed, Meta, Stored};
 pub use self::write::quota::{Quota, room_on_nodes};
 pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
+pub(crate) use self::write::unfinished::Taken;
 pub(crate) use self::write::weighing::Weight;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 
@@ -158,8 +163,9 @@ impl Session {
         &self.inner.folder
     }
 
-    /// Keeps up to `bytes` of what is read in `cache/` of the vault's folder, encrypted. Several sessions may share it.
-    /// Only the first call counts, and 0 does nothing. After an error, reads work without the cache.
+    /// Keeps up to `bytes` of file contents in `cache/` of the vault's folder, encrypted, and reads all else through
+    /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
+    /// reads work without the cache.
     pub fn cache_on_disk(&self, bytes: u64) -> std::io::Result<()> {
         self.inner.fetcher.cache_on_disk(&self.inner.folder.path().join("cache"), bytes)
     }
@@ -512,7 +518,7 @@ impl Session {
 
 /// Checking, pruning and recoding.
 impl Session {
-    /// Checks a state and all its snapshots, continuing past any damage.
+    /// Checks a state and all its snapshots, continuing past any damage. An interrupted check goes on where it was.
     pub async fn check(
         &self,
         state: &State,
@@ -554,7 +560,7 @@ impl Session {
         upkeep::pruning::forgotten_recently(self, state).await
     }
 
-    /// Finds the weak data of a state and its snapshots. Reads all their trees.
+    /// Finds the weak data of a state and its snapshots.
     pub async fn weak(&self, state: &State) -> Result<Weak, SessionError> {
         upkeep::recoding::weak(self, state, None).await
     }
@@ -678,7 +684,7 @@ impl Session {
     }
 
     /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an
-    /// altered program prunes that way. While a delay runs, it reads all trees.
+    /// altered program prunes that way.
     pub async fn endangered(&self, state: &State) -> Result<u64, SessionError> {
         Box::pin(upkeep::pruning::endangered(self, state)).await
     }

@@ -116,6 +116,11 @@ pub trait NodeStore: Sync {
     /// returns [`VaultError::Unsealed`] for them.
     fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
 
+    /// Hears that these objects are about to be loaded, and may fetch them together.
+    fn prefetch(&self, _pointers: &[PendingPointer]) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// The store's cache of decoded tree nodes, if it has one.
     fn node_cache(&self) -> Option<&tree::NodeCache> {
         None
@@ -136,6 +141,11 @@ pub trait Relocate: NodeStore {
     /// Whether the tree node or chunk list that was read from `pointer` must move.
     fn leaves_object(&self, pointer: &PendingPointer) -> bool {
         self.leaves(pointer)
+    }
+
+    /// Whether nothing in a subtree has to move, so that it need not be read.
+    fn stays(&self, _subtree: &tree::Subtree) -> bool {
+        false
     }
 
     /// Whether to stop for now and leave the rest in place.

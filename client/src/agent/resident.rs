@@ -29,7 +29,7 @@ const SENSE_INTERVAL: Duration = Duration::from_secs(10);
 const HASTE: Duration = Duration::from_secs(3);
 const GRACE: Duration = Duration::from_secs(60);
 
-/// How long a run may show no progress, and how long a look may take. A prune shows none.
+/// How long a run may show no progress, and how long a look may take.
 const WORK_DEADLINE: Duration = Duration::from_secs(20 * 3600);
 const LOOK_DEADLINE: Duration = Duration::from_secs(600);
 
@@ -192,6 +192,9 @@ impl Keeper {
         let Some((status, mut said)) = work.ended().await else { return };
         let (mut journal, was_stopped) =
             (Journal::read(&self.vault), work.is_stopping() && work.stalled() <= WORK_DEADLINE);
+        if let Some(progress) = work.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
+            journal.chores.note_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
+        }
         self.work = None;
         if journal.runs.last().is_none_or(|run| run.begun_ms < self.begun_ms) && !was_stopped {
             return tracing::warn!(%status, ?said, "a run has not begun");

@@ -128,7 +128,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
         Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
-        Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context)).await?))?,
+        Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context, None)).await?))?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }
     Ok(ExitCode::Success)

@@ -6,8 +6,9 @@
 mod backups;
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
-use potluck_engine::agent::Settings;
+use potluck_engine::agent::{AgentFile, Journal, Settings};
 use potluck_proto::shares::Account;
 use serde_json::json;
 
@@ -71,8 +72,11 @@ async fn gather(
     let staged = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
     status.waits = staged.into_iter().map(|(line, _)| line).collect();
-    status.is_thinned = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin)
-        && vault.needs_passphrase().ok() == Some(Some(false));
+    let settings = Settings::read(vault).ok().flatten().filter(|it| it.enabled);
+    if settings.is_some() {
+        status.chores = Journal::read(vault).chores;
+    }
+    status.is_thinned = settings.is_some_and(|it| it.thin) && vault.needs_passphrase().ok() == Some(Some(false));
     let asked = async {
         let session = open.await?;
         let asked = status.ask(&session, context.screen).await;
@@ -86,8 +90,9 @@ async fn gather(
 }
 
 /// The status as the agent sees it. Its verdict says if a part could not be found out.
-pub(super) async fn unattended(context: &Context<'_>) -> anyhow::Result<Status> {
+pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>) -> anyhow::Result<Status> {
     let (vault, mut status) = (context.folder()?, Status::default());
+    status.patience = patience;
     let open = async { Ok(Session::open(&context.environment, crate::agent::unattended(&vault)?, None).await?) };
     gather(context, &vault, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
     Ok(status)
@@ -128,7 +133,9 @@ fn add_concerns(status: &Status, table: &mut Table) {
     if let Some(guard) = &status.guard {
         table.fact("theft", human::name(guard.text().as_bytes()));
         if !guard.searched && guard.delay_seconds > 0 && status.backups.is_some() {
-            table.fact("history", "not searched for large deletions in time: 'potluck check' does that");
+            let what =
+                if guard.unchecked.is_empty() { "large deletions".into() } else { guard.unchecked.join(" and ") };
+            table.fact("history", format!("not searched for {what} in time: 'potluck check' does that"));
         }
         guard.large_deletions.iter().for_each(|large| table.fact("MUCH IS GONE", large.text()));
     }

@@ -1,8 +1,7 @@
 //! What each job costs in a family's vault of 4 TB, at a hundredth, a tenth and the full size. Time is virtual.
 //!
-//! `--quick` takes the smallest, and `--size 400GB` one of the caller's. The jobs that move data move the same few
-//! hundred megabytes at every size, so their fixed costs weigh more than in real life. The jobs that are killed have a
-//! slower line, so that they are killed more than once.
+//! `--quick` takes the smallest, and `--size 400GB` one of the caller's. The jobs that move data move 1.3 GB at
+//! every size, so their fixed costs weigh more than in real life. A run needs 30 GB in `TMPDIR`.
 
 use std::time::Duration;
 
@@ -17,8 +16,8 @@ use super::{Effort, Figure, Goal};
 
 const SEED: u64 = 7;
 const FULL_BYTES: u64 = 4_000_000_000_000;
-const MOVED: u64 = 300_000_000;
-const SLOW_UPLINK: u64 = UPLINK / 10;
+/// Enough to be killed on the way.
+const MOVED: u64 = 1_300_000_000;
 const NEVER: Duration = Duration::from_secs(30 * 86_400);
 const TEN_MINUTES: Duration = Duration::from_secs(600);
 
@@ -39,6 +38,7 @@ impl Report {
         eprintln!("{}: {job}: {cost:?}", self.size);
         for (what, value, unit, most) in [
             ("requests", cost.requests as f64, "", requests),
+            ("reads among them", cost.reads as f64, "", None),
             ("traffic", cost.bytes as f64 / 1e6, "MB", megabytes),
             ("seeks", cost.seeks as f64, "", None),
             ("memory", cost.memory as f64 / 1e6, "MB", Some(256.0)),
@@ -107,7 +107,6 @@ async fn moves(family: &Family, report: &mut Report) -> Result<()> {
     report.add("a recode", recoded, [None, None, on_line(MOVED)]);
 
     let beside = |unkilled: Cost| [None, Some(1.2 * unkilled.bytes as f64 / 1e6), None];
-    family.set_uplink(SLOW_UPLINK);
     report.add("a backup that is killed", family.store("c", 2 * MOVED + 1, usual, TEN_MINUTES).await?, beside(stored));
     report.add("a prune that is killed", family.prune_half("c", TEN_MINUTES).await?.0, beside(pruned));
     Ok(())

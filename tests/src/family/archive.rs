@@ -138,17 +138,12 @@ impl Archive {
             root = tree::apply(self, &keys, &root, changes).await?;
             self.close_spine()?;
         }
-        let mut roots = vec![self.settled(&root)];
+        let (mut roots, mut scattered) = (vec![self.settled(&root)], (1..).map(|it| it * 7919 % (files / 10) * 10 + 1));
         for _ in 1..nights {
             let mut changes = std::collections::BTreeMap::new();
-            for _ in 0..files.div_ceil(20_000) {
-                let number = self.rng.random_range(0..files / 10) * 10 + 1;
+            // The files lie far apart, so that no stripe becomes worth repacking.
+            for number in scattered.by_ref().take(files.div_ceil(20_000) as usize) {
                 let content = self.content(number).await?;
-                changes.insert(key(folder, &name(number)), Some(self.entry(content).await?));
-            }
-            // Nothing is to be worth repacking.
-            while self.data.1 < CHUNKS_IN_STRIPE {
-                let (number, content) = (self.rng.random_range(0..files / 10) * 10 + 2, self.content(2).await?);
                 changes.insert(key(folder, &name(number)), Some(self.entry(content).await?));
             }
             root = tree::apply(self, &keys, &root, changes).await?;
@@ -158,10 +153,10 @@ impl Archive {
         Ok(roots)
     }
 
-    /// A tree of so many files that lie in their entries, below the folder `notes`.
+    /// A tree of so many empty files, below the folder `notes`.
     pub(super) async fn notes(&mut self, files: u64) -> Result<Root> {
         let note = |number: u64| {
-            let entry = Entry { mode: 0o644, ..Entry::inline(Kind::File, number.to_le_bytes().to_vec()) };
+            let entry = Entry { mode: 0o644, ..Entry::inline(Kind::File, Bytes::new()) };
             (format!("notes/{}", name(number)).into(), Some(entry))
         };
         let keys = self.keys.clone();
@@ -222,13 +217,15 @@ impl Archive {
 
     fn close_data(&mut self) -> Result<()> {
         let next = (self.next_open(), 0, self.rng.random_bool(self.share));
-        let (mut open, _, is_real) = std::mem::replace(&mut self.data, next);
-        let [certain, possible] = self.sampled;
+        let (mut open, chunks, is_real) = std::mem::replace(&mut self.data, next);
+        let ([certain, possible], is_short) = (self.sampled, chunks < CHUNKS_IN_STRIPE && self.lists == Lists::InSpine);
+        let len = padded_len(if is_short { chunks * STORED_CHUNK } else { LIST_AT } as usize);
+        let shape = if is_short { Shape::new(self.shape.0, len) } else { self.shape.1.clone() };
         if is_real {
-            open.bytes.resize(padded_len(LIST_AT as usize), 0);
-            self.finish(&self.shape.1.clone(), 0, open, |id| certain.has(id))
+            open.bytes.resize(len, 0);
+            self.finish(&shape, 0, open, |id| certain.has(id))
         } else {
-            self.finish(&self.shape.1.clone(), LIST_AT as usize, open, |id| !possible.has(id))
+            self.finish(&shape, LIST_AT as usize, open, |id| !possible.has(id))
         }
     }
 

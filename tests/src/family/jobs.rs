@@ -14,7 +14,7 @@ use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::tasks::recode::Recode;
-use potluck_engine::tasks::status::Status;
+use potluck_engine::tasks::status::{Guarded, Status};
 use potluck_proto::stripe::Scheme;
 use tokio::time::{sleep, timeout};
 
@@ -117,6 +117,18 @@ impl Family {
         Ok(cost)
     }
 
+    /// After a deletion and a prune, a look without a catalog and with little time keeps what it has found.
+    pub async fn hasty_look_without_catalog(&self) -> Result<()> {
+        fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
+        self.with(self.laptop.owner.clone(), async |session| {
+            let (mut guard, state) = (Guarded::of(session), session.state().await?);
+            guard.search(session, &state, Duration::from_secs(2)).await;
+            ensure!(!guard.searched && guard.unchecked.len() == 1 && !guard.large_deletions.is_empty(), "{guard:?}");
+            Ok(())
+        })
+        .await
+    }
+
     /// The owner backs up so many new bytes with this scheme, and is killed after `every`.
     pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<Cost> {
         let (folder, owner) = (self.pictures.with_extension(name), || self.laptop.owner.clone());
@@ -144,6 +156,7 @@ impl Family {
             Ok(PruneOptions::default().plan(session, &session.state().await?, &Unobserved).await?.moves)
         });
         let moves = moves.await?;
+        fs::remove_dir_all(&folder)?;
         ensure!(moves >= count as u64 * DOCUMENT * 2 / 5, "only {moves} bytes are to move");
         Ok((self.measure(self.killed(every, async || self.with(owner(), prune).await)).await?.0, moves))
     }
@@ -161,7 +174,7 @@ impl Family {
 
     /// Kills a restore after three quarters of the files, and resumes it until it writes a new one.
     ///
-    /// These files are tiny. So it also returns how many of them were read again, for the caller to charge.
+    /// These files are empty. So it also returns how many of them were read again, for the caller to charge.
     pub async fn resumed_restore(&self) -> Result<(Cost, u64)> {
         let target = self.cluster.new_folder()?;
         let files = self.notes.as_ref().context("no files")?.count;
@@ -176,7 +189,7 @@ impl Family {
         Ok((cost, read - read_before))
     }
 
-    /// Restores until so many files are dealt with. If it `rests`, some minutes pass before the last tenth of a percent.
+    /// Restores until so many files are dealt with. If it `rests`, two minutes pass shortly before that.
     async fn restore_until(&self, target: &Path, files: u64, rests: bool) -> Result<()> {
         let session = self.laptop.open(self.laptop.owner.clone()).await?;
         let snapshot = Snapshot { files: self.notes.clone(), ..Snapshot::default() };

@@ -1,4 +1,4 @@
-//! A node's spinning disk in virtual time: one head, 100 seeks a second. It adds made-up segments to a simulated disk.
+//! A node's spinning disk in virtual time: one head, 100 seeks a second. It adds made-up segments to a real folder.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_node::store::segments::disk::faults::FaultyDisk;
-use potluck_node::store::segments::disk::{Disk, DiskFile, Space};
+use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, Space};
 use potluck_proto::buffers::Pool;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
+use super::CAPACITY;
 use super::heap::uncounted;
 
 const SEEK: Duration = Duration::from_millis(10);
@@ -54,7 +54,7 @@ impl Head {
 }
 
 pub(super) struct Spinning {
-    pub(super) written: FaultyDisk,
+    pub(super) written: FolderDisk,
     pub(super) made_up: BTreeMap<String, Arc<dyn DiskFile>>,
     pub(super) head: Arc<Head>,
 }
@@ -100,11 +100,11 @@ impl Disk for Spinning {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        uncounted(|| self.written.sync_folder())
+        Ok(())
     }
 
     fn space(&self) -> io::Result<Space> {
-        self.written.space()
+        Ok(Space { free: CAPACITY, total: CAPACITY })
     }
 
     fn pool(&self) -> &Pool {
@@ -128,9 +128,9 @@ impl DiskFile for File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // The file system's journal lies elsewhere.
+        // The file system's journal lies elsewhere. The power never fails here, so only the time counts.
         self.head.pass(&"".into(), 0..0);
-        uncounted(|| self.bytes.sync_data())
+        Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -1,6 +1,7 @@
 //! What members do, and what each result obliges the vault to.
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::Context as _;
 use potluck::cli::Exit;
@@ -78,6 +79,24 @@ fn exit_of(who: &str, result: anyhow::Result<serde_json::Value>) -> Exit {
     }
 }
 
+/// At some steps, deletes or spoils the catalog of the owner and its nightly device, or puts an earlier one back.
+fn harm_catalog(home: &Path, step: usize) -> std::io::Result<()> {
+    let (folder, image) = (home.join("default/catalog"), home.join("default/catalog-image"));
+    let copy = |from: &Path, to: &Path| {
+        let _ = fs::remove_dir_all(to);
+        fs::create_dir(to)?;
+        fs::read_dir(from)?.flatten().try_for_each(|file| fs::copy(file.path(), to.join(file.file_name())).map(drop))
+    };
+    match step % 11 {
+        _ if !folder.exists() => Ok(()),
+        0 => fs::remove_dir_all(folder),
+        1 => fs::write(folder.join("1.db"), [7; 5000]),
+        2 | 3 => copy(&folder, &image),
+        4 | 5 if image.exists() => copy(&image, &folder),
+        _ => Ok(()),
+    }
+}
+
 /// Stores a file as a gateway does for a client that takes its time.
 async fn upload(environment: Environment, home: Home, name: String, bytes: Vec<u8>) -> anyhow::Result<()> {
     let objects = Objects::new(Session::open(&environment, home.vault("default")?, None).await?);
@@ -117,6 +136,9 @@ impl Life {
             return Ok(None);
         };
         let Some((what, words)) = self.prepare(member, act, rng).await? else { return Ok(None) };
+        if !self.processes.purposes().flat_map(Purpose::deed).any(|deed| deed.member == member) {
+            harm_catalog(&self.members[member].devices[&Role::Owner].home, self.oracle.step)?;
+        }
         self.oracle.vaults[member].removing += usize::from(what.removes());
         let deed = Deed { member, role, began: (Instant::now(), self.now_ms()), ring: self.ring(), what };
         if role == Role::Laptop {

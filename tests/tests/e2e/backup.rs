@@ -777,7 +777,11 @@ fn a_snapshot_with_a_damaged_tree_restores_the_rest() {
     cluster.start(0).unwrap();
 
     run(&["check"]).fails(DAMAGED, &["snapshot", "cannot be read", "that is lost"]).unwrap();
+    // A machine without the catalog gets only the rest.
+    let catalog = client.home().join("default/catalog");
+    fs::rename(&catalog, catalog.with_extension("aside")).unwrap();
     run(&["restore", "--target", part.to_str().unwrap()]).fails(PARTLY, &["left out"]).unwrap();
+    fs::remove_dir_all(&catalog).and_then(|()| fs::rename(catalog.with_extension("aside"), &catalog)).unwrap();
     let restored = |target: &Path| described(&target.join(folder.strip_prefix("/").unwrap()));
     assert!((2..400).contains(&restored(&part).len()));
     assert!(backup().err.contains("are stored anew"));

@@ -147,10 +147,14 @@ Finding { text, patience_ms: 0, event_ms: it.found_ms }
         self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
         let stale = "The machines or their addresses have changed. Print a new one: 'potluck vault sheet'.";
         self.set(Cause::Sheet, 0, status.is_sheet_stale.then(|| stale.into()));
-        if let Some(guard) = status.guard.as_ref().filter(|guard| guard.searched) {
+        if let Some(guard) = &status.guard {
             let misled = guard.concern().map(|it| (format!("Careful: {}. {}", it.text, it.advice), u64::MAX));
             let last = misled.or(guard.large_deletions.last().map(|large| (large.text(), large.since_ms)));
-            self.causes.insert(Cause::Deleted, last.map(|(text, event_ms)| Finding { text, patience_ms: 0, event_ms }));
+            // A search that has not ended can raise an alarm, but cannot end one.
+            if guard.searched || last.is_some() {
+                let finding = last.map(|(text, event_ms)| Finding { text, patience_ms: 0, event_ms });
+                self.causes.insert(Cause::Deleted, finding);
+            }
         }
     }
 }

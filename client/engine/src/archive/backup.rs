@@ -137,7 +137,7 @@ impl<'a> Backup<'a> {
         let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
         pass.related = Related::of(session, state, &kept, &header);
         pass.is_parent_screened = is_screened(session, &parent);
-        pass.dry_run(&session.reader(&state.at(&parent))).await?;
+        pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.stats.allocated, reporter).await;
         Ok(pass.stats)
     }
@@ -208,7 +208,7 @@ impl<'a> Backup<'a> {
         }
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
-        let reader = session.reader(&writer.base().at(&parent));
+        let reader = session.reader(&writer.base().at(&parent)).with_catalog();
         let stored = pass.run(&mut writer, &mut work, &reader).await;
         drop(reader);
         match stored {
@@ -217,7 +217,7 @@ impl<'a> Backup<'a> {
                 let (rest, files) = writer.readable(&parent).await?;
                 reporter.report(Event::ParentDamaged { files });
                 (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));
-                let reader = session.reader(&writer.base().at(&rest));
+                let reader = session.reader(&writer.base().at(&rest)).with_catalog();
                 pass.run(&mut writer, &mut work, &reader).await?;
             }
             stored => stored?,
@@ -230,6 +230,7 @@ impl<'a> Backup<'a> {
         let committed = writer.commit().await?;
         if complete {
             pass.skipped.finish(reporter);
+            pass.journal.end();
         }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
     }

@@ -42,6 +42,11 @@ impl Bounded {
         Self { secrets, ..self }
     }
 
+    pub(super) fn seek_to(&mut self, offset: u64) -> io::Result<()> {
+        self.position = self.file.seek(io::SeekFrom::Start(offset))?;
+        Ok(())
+    }
+
     /// The secret that the file holds. A file that cannot be read has none.
     pub(super) fn secret(&self, secrets: Secrets) -> Option<Secret> {
         let length = SEARCHED.contains(&self.length).then_some(self.length as usize)?;

@@ -4,6 +4,7 @@
 //! the target: links are created last, and the folders on the way are checked.
 
 mod files;
+mod finished;
 mod metadata;
 mod places;
 mod rounds;
@@ -20,12 +21,13 @@ use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
 use super::unlisted::Unlisted;
-use crate::session::{Home, Reader, Session, SessionError};
+use crate::session::{Home, Reader, Session, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
-/// One restore or get. Dropping its future keeps the finished files and removes the temporary one.
+/// One restore or get. Dropping its future keeps the finished files. It removes the temporary one, unless that is large
+/// and its place was saved: the next restore to the same target goes on there.
 ///
 /// Temporary names contain the process id, so one process must not restore to the same target twice at once.
 pub struct Restore<'a> {
@@ -50,16 +52,21 @@ impl Restore<'_> {
     /// The same with their paths below the folder `above`, which must be the root or [`Selection::folder`].
     pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
         self.session.outlast_silence(self.options.wait);
-        Rounds::new(self, above, target).all(&selection.roots, &|key, entry| selection.wants(key, entry)).await
+        let reader = &self.reader.clone().with_catalog();
+        Rounds::new(Restore { reader, ..self }, above, target, true)
+            .all(&selection.roots, &|key, entry| selection.wants(key, entry))
+            .await
     }
 
     /// Fetches one file, or one folder with its contents, as `target`.
     pub async fn get(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
-        let rounds = Rounds::new(self, key.clone(), target);
-        match entry.kind {
-            Kind::Dir => rounds.all(&[(key, entry)], &|_, _| Wanted::Yes).await,
-            _ => rounds.one(key, entry, target).await,
+        if entry.kind != Kind::Dir {
+            return Rounds::new(self, key.clone(), target, entry.size > files::SMALL).one(key, entry, target).await;
         }
+        let reader = &self.reader.clone().with_catalog();
+        Rounds::new(Restore { reader, ..self }, key.clone(), target, true)
+            .all(&[(key, entry)], &|_, _| Wanted::Yes)
+            .await
     }
 }
 
@@ -128,6 +135,7 @@ impl Selection {
     /// this scans the tree to resolve it.
     pub async fn filter(self, reader: &Reader, mut patterns: Patterns, includes: bool) -> Result<Self, SessionError> {
         if patterns.are_ambiguous() {
+            let reader = reader.clone().with_catalog();
             for (key, _) in &self.roots {
                 patterns.matches_with_parents(key);
                 let mut scan = reader.scan(key.clone());
@@ -179,15 +187,14 @@ fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
             || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
 }
 
-/// The size in bytes of a file, or of everything that can be listed in a folder.
+/// The size in bytes of a file, or of everything in a folder. It is 0 if the folder's first or last part is unreadable.
 pub async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {
     if entry.kind != Kind::Dir {
         return Ok(entry.size);
     }
-    let (mut scan, mut bytes) = (reader.scan(key.clone()), 0);
-    // The restore itself reports unreadable parts.
-    while let Some((_, entry)) = Unlisted::default().entry(&mut scan).await? {
-        bytes += entry.size;
+    match reader.size_below(key).await {
+        // The restore itself reports unreadable parts.
+        Err(error) if is_loss(&error) => Ok(0),
+        size => size,
     }
-    Ok(bytes)
 }

@@ -16,19 +16,18 @@ const MARKER: &str = ".potluck-";
 /// Most bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
 const NAME_LIMIT: usize = 200;
 
-/// A temporary file. It is removed on drop unless it was finished.
+/// A temporary file. It is removed on drop unless it was finished, or is to be kept.
 pub struct TempFile {
     pub(super) path: PathBuf,
     pub file: fs::File,
-    finished: bool,
+    pub(super) is_kept: bool,
     /// The open folder, if `path` goes through its descriptor to stay short enough.
     _folder: Option<fs::File>,
 }
 
 impl TempFile {
     pub fn new(place: &Path) -> io::Result<Self> {
-        let name = [prefix(place), std::process::id().to_string().into()].concat();
-        let (path, folder) = files::short_way(place.with_file_name(OsStr::from_bytes(&name)))?;
+        let (path, folder) = files::short_way(own_path(place))?;
         let open = || private_file().read(true).write(true).create_new(true).open(&path);
         let file = open().or_else(|error| {
             // An earlier process with the same id left this file.
@@ -37,15 +36,26 @@ impl TempFile {
             }
             open()
         })?;
-        Ok(Self { path, file, finished: false, _folder: folder })
+        Ok(Self { path, file, is_kept: false, _folder: folder })
+    }
+
+    /// Takes over a file that an earlier run has `left`. It is kept on drop.
+    pub(super) fn adopt(left: &Path, place: &Path) -> io::Result<Self> {
+        let (path, folder) = files::short_way(own_path(place))?;
+        fs::rename(left, &path)?;
+        Ok(Self { file: fs::File::options().read(true).write(true).open(&path)?, path, is_kept: true, _folder: folder })
     }
 
     /// Renames the file to `place`, replacing any file there.
     pub fn finish(mut self, place: &Path) -> io::Result<()> {
         files::replace(&self.path, place)?;
-        self.finished = true;
+        self.is_kept = true;
         Ok(())
     }
+}
+
+fn own_path(place: &Path) -> PathBuf {
+    place.with_file_name(OsStr::from_bytes(&[prefix(place), std::process::id().to_string().into()].concat()))
 }
 
 /// The temporary name for `place`, without the process id.
@@ -67,15 +77,28 @@ pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::
     collides
 }
 
-/// A file to resume from: the temporary file of a killed process, or else the older version at `place`.
-pub(super) fn older(place: &Path) -> Option<fs::File> {
-    let begins = prefix(place);
-    let is_of_it = |name: &OsStr| name.as_bytes().starts_with(&begins) && is_stale(name);
-    let entries = fs::read_dir(place.parent()?).into_iter().flatten().flatten();
-    let left = entries.filter(|entry| is_of_it(&entry.file_name()));
-    let longest = left.max_by_key(|entry| entry.metadata().map_or(0, |metadata| metadata.len()));
-    let path = longest.map_or_else(|| place.to_path_buf(), |entry| entry.path());
-    let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder());
+/// The temporary files of killed processes in the folder that was last asked about.
+#[derive(Default)]
+pub(super) struct Leftovers(PathBuf, Vec<OsString>);
+
+impl Leftovers {
+    /// The longest temporary file that was left for `place`, also by this process.
+    pub(super) fn of(&mut self, place: &Path) -> Option<PathBuf> {
+        let (folder, begins) = (place.parent()?, prefix(place));
+        if self.0 != folder {
+            let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
+            *self = Self(folder.into(), names.filter(|name| is_stale(name)).collect());
+        }
+        let stale = self.1.iter().filter(|name| name.as_bytes().starts_with(&begins)).map(|name| folder.join(name));
+        let lengths =
+            stale.chain([own_path(place)]).filter_map(|path| Some((fs::symlink_metadata(&path).ok()?.len(), path)));
+        lengths.max().map(|(_, path)| path)
+    }
+}
+
+/// Opens a local file from which a restore may take unchanged chunks.
+pub(super) fn older(path: &Path) -> Option<fs::File> {
+    let is_file = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder());
     if is_file { fs::File::open(path).ok() } else { None }
 }
 
@@ -98,7 +121,7 @@ fn is_stale(name: &OsStr) -> bool {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        if !self.finished {
+        if !self.is_kept {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -125,10 +148,10 @@ mod tests {
         // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();
         fs::write(folder.path().join(&left), "half of a newer").unwrap();
-        let length = |place: &str| older(&folder.path().join(place)).map(|file| file.metadata().unwrap().len());
-        assert_eq!((length("a"), length("own"), length("b")), (Some(15), None, None));
+        let left_for = |place: &str| Leftovers::default().of(&folder.path().join(place));
+        assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&left)), None]);
         clear(folder.path());
-        assert_eq!(length("a"), Some(5));
+        assert_eq!(left_for("a"), None);
         assert!(!folder.path().join(left).exists() && own.path.exists());
         assert!(others.iter().all(|name| folder.path().join(name).exists()));
     }

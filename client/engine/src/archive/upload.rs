@@ -15,7 +15,7 @@ pub(super) async fn checkpoint(
     reporter: &dyn Reporter,
 ) -> Result<(), SessionError> {
     match writer.checkpoint_if_due(CHECKPOINT_INTERVAL, progress).await {
-        Err(error @ (SessionError::NoQuorum(_) | SessionError::Head(_) | SessionError::Contended { .. })) => {
+        Err(error) if error.may_commit_later() => {
             reporter.report(Event::CheckpointFailed(error));
             Ok(())
         }

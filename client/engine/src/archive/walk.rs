@@ -10,7 +10,7 @@ use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
-use crate::session::home::{OF_MOUNTS, is_vault_folder};
+use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
@@ -192,9 +192,9 @@ impl<'a> Walk<'a> {
                     // The store's folder may be a whole disk that holds the user's files too.
                     names.retain(|(name, _)| !is_of_store(name));
                 }
-                // A restored staging folder would make its old changes once more.
+                // A restored staging folder would make its old changes once more. The others are caches.
                 if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
-                    names.retain(|(name, _)| !OF_MOUNTS.iter().any(|own| name == own));
+                    names.retain(|(name, _)| name != CATALOG && !OF_MOUNTS.iter().any(|own| name == own));
                 }
                 if let Some(mark) = filter.mark(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);

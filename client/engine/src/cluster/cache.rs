@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::lru::Lru;
 
 /// Most concurrent header lookups.
-const TURNS: usize = 64;
+const TURNS: usize = 256;
 
 /// Cached facts about one stripe.
 #[derive(Debug, Clone, Default)]
@@ -70,9 +70,9 @@ impl Cache {
         stripes.insert(*stripe, known, 1);
     }
 
-    /// The lock to hold while looking up the stripe's header.
-    pub(super) fn turn(&self, stripe: &StripeId) -> &tokio::sync::Mutex<()> {
-        &self.turns[usize::from(stripe.as_bytes()[0]) % TURNS]
+    /// The lock to hold while looking up the stripe's header. The last byte picks it, as stripes often come sorted.
+    pub(super) fn turn(&self, StripeId([.., last]): &StripeId) -> &tokio::sync::Mutex<()> {
+        &self.turns[usize::from(*last) % TURNS]
     }
 
     pub(super) fn scheme(&self) -> Option<Scheme> {

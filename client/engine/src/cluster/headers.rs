@@ -19,6 +19,9 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a node may take to say what it holds.
 pub(super) const HAVE_DEADLINE: Duration = Duration::from_secs(5);
 
+/// What a node of version 0.3 or older may take for each stripe beyond that: a seek, beside those of three other calls.
+const HAVE_EACH: Duration = Duration::from_millis(40);
+
 /// Timeout for a hold, which writes a record per stripe to the node's disk.
 const HOLD_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -155,8 +158,9 @@ impl Cluster {
         stripes: &[StripeId],
         hold: Option<u64>,
     ) -> Option<Vec<wire::Holding>> {
+        let deadline = if hold.is_some() { HOLD_DEADLINE } else { HAVE_DEADLINE + HAVE_EACH * stripes.len() as u32 };
         let stripes = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
-        let deadline = self.calls.patience(&node, if hold.is_some() { HOLD_DEADLINE } else { HAVE_DEADLINE });
+        let deadline = self.calls.patience(&node, deadline);
         let call = wire::HaveShards { stripes, hold };
         match self.calls.call(node, request::Kind::HaveShards(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::HaveShards(reply), _)) => Some(reply.holdings),

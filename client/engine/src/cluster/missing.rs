@@ -12,7 +12,7 @@ use potluck_proto::wire::{self, reply, request};
 use super::Cluster;
 use super::headers::{HAVE_DEADLINE, SEARCHES};
 
-/// Stripes per request. The node looks up each stripe's owner on disk.
+/// Stripes per request. Up to version 0.3, a node looks up each stripe's owner on disk.
 pub(crate) const ASKED_AT_ONCE: usize = 128;
 
 /// The stripes that the answering nodes cannot restore, even from their trash.
@@ -42,7 +42,22 @@ impl Cluster {
 
     /// Asks all members about these stripes. Unlike a hold, this takes nothing out of the trash.
     pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> MissingStripes {
-        let (members, mut missing) = (self.members().view().holders(), MissingStripes::default());
+        self.missing_without(stripes, BTreeSet::new()).await
+    }
+
+    /// The same without waiting for the nodes that are known to be away. Those count as silent.
+    pub(crate) async fn missing_among_present(&self, stripes: &[StripeId]) -> MissingStripes {
+        let away = self.members().view().holders().into_iter().filter(|node| self.is_away(node));
+        self.missing_without(stripes, away.collect()).await
+    }
+
+    /// Whether a node is reported down, or has not been reached for a while.
+    pub(crate) fn is_away(&self, node: &NodeId) -> bool {
+        self.members().is_down(node) || self.calls.is_unreached(node)
+    }
+
+    async fn missing_without(&self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
+        let (members, mut missing) = (self.members().view().holders(), MissingStripes { silent, ..Default::default() });
         for some in stripes.chunks(ASKED_AT_ONCE) {
             // A node that has timed out is not waited for again.
             let nodes: Vec<NodeId> = members.iter().copied().filter(|node| !missing.silent.contains(node)).collect();

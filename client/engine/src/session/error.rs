@@ -133,7 +133,10 @@ pub enum SessionError {
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
     Ended(Ended),
     /// More stripes than a sweep can list.
-    #[error("the vault has more blocks of data than this version can list: nothing was pruned")]
+    #[error(
+        "the vault has over 2 million blocks of data, more than a prune can list: nothing was pruned. Keep further \
+         folders in a second vault"
+    )]
     TooManyStripes,
     /// Other writers won every attempt.
     #[error(
@@ -234,6 +237,11 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// Whether it is the failure of a commit that the same writer can try again.
+    pub(crate) fn may_commit_later(&self) -> bool {
+        matches!(self, Self::NoQuorum(_) | Self::Head(_) | Self::Contended { .. })
+    }
+
     /// The number of [`Self::exit`].
     #[must_use]
     pub fn exit_code(&self) -> u8 {

@@ -1,7 +1,7 @@
-//! What a device keeps on its own disk: its keys and settings, an index of chunks, and a cache of what it has read.
+//! What a device keeps on its own disk: its keys and settings, a catalog of its vault, and a cache of file contents.
 
+pub(super) mod catalog;
 pub(super) mod disk_cache;
 pub mod home;
-pub(super) mod index;
 pub(super) mod previews;
 mod shortcuts;

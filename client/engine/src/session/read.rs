@@ -2,10 +2,13 @@
 
 pub(super) mod fetch;
 pub mod file;
+pub(super) mod footprint;
 pub(super) mod holes;
 pub(super) mod lists;
+pub(super) mod portion;
 pub(super) mod read_ahead;
 pub mod reader;
+pub(super) mod survey;
 pub(super) mod traversal;
 
 use std::sync::Arc;

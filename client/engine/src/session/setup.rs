@@ -30,6 +30,7 @@ use zeroize::Zeroizing;
 use super::error::unless_lost;
 use super::history::state::Heads;
 use super::keyring::Keyring;
+use super::local::catalog::Catalog;
 use super::local::home::VaultSettings;
 use super::outage::Outage;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
@@ -589,7 +590,8 @@ pub(super) fn assemble(
     });
     cluster.members().add_shortcuts(folder.shortcuts()?);
     let outage = Arc::new(Outage::new(cluster.clone()));
-    let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone()));
+    let catalog = Catalog::new(folder.catalog(), &keys);
+    let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone(), catalog));
     let readers = Arc::new(super::read::Shared::new(keys.clone(), env.executor.clone(), fetcher.clone()));
     let keyring = Arc::new(Keyring::new(&secrets, keys.clone(), cluster.clone()));
     if let Err(error) = keyring.follow() {

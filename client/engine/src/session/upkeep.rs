@@ -6,6 +6,7 @@ pub(super) mod devices;
 pub(in crate::session) mod ending;
 pub(super) mod losses;
 pub(super) mod lost_state;
+mod needs;
 pub(super) mod pruning;
 pub(super) mod recoding;
 pub(super) mod repack;

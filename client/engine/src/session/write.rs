@@ -1,7 +1,8 @@
 //! Changes a vault: a writer uploads, and its commit makes everything visible at once.
 
+pub(super) mod chunks;
 mod commit;
-mod copying;
+pub(super) mod copying;
 mod dedup;
 mod destination;
 mod earlier;
@@ -11,10 +12,12 @@ mod intake;
 pub mod objects;
 pub(super) mod outcome;
 pub(super) mod quota;
+mod recording;
 pub(in crate::session) mod scheme_choice;
 mod sealers;
 pub(super) mod snapshots;
 pub(super) mod splice;
+pub(super) mod unfinished;
 pub(super) mod upload;
 pub(super) mod weighing;
 pub mod writer;

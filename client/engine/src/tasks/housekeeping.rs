@@ -3,6 +3,8 @@
 //! It forgets only snapshots like those that this run has made, and never gives up a loss.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
@@ -43,6 +45,13 @@ const SAMPLE_BYTES: f64 = 200e6;
 
 /// Chores that have failed on so many days in a row need a person.
 const STUCK_DAYS: u32 = 14;
+
+/// Chores that are unfinished, and have made no progress for so long, are a concern.
+const STALLED_MS: u64 = 3 * DAY_MS;
+
+/// What [`Observer::working_on`] hears.
+const CHECKING: &str = "checking";
+const PRUNING: &str = "pruning";
 
 /// How many days, weeks and months keep a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +94,8 @@ pub struct Chores {
     failed: (u64, u32),
     /// The seed of a sample that showed damage. The same sample is read until it is sound.
     damaged: Option<u64>,
+    /// While chores are unfinished: when they began, or last made progress.
+    advanced_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -124,6 +135,23 @@ impl Chores {
         damaged.or((self.failed.1 >= STUCK_DAYS).then_some("Thinning or checking has failed for two weeks."))
     }
 
+    /// Notes that a run's chores begin. Save this at once: a run that is killed then counts as unfinished.
+    pub fn begin(&mut self, now_ms: u64) {
+        self.advanced_ms.get_or_insert(now_ms);
+    }
+
+    /// Notes that a run has shown progress in the step with this name, even if it was killed later.
+    pub fn note_progress(&mut self, step: &str, now_ms: u64) {
+        if [CHECKING, PRUNING].contains(&step) {
+            self.advanced_ms = self.advanced_ms.map(|_| now_ms);
+        }
+    }
+
+    /// For how many milliseconds they have been unfinished without progress, if that is too long.
+    pub(crate) fn stalled_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(now_ms.saturating_sub(self.advanced_ms?)).filter(|ms| *ms >= STALLED_MS)
+    }
+
     /// Notes whether a run's chores have all gone well.
     pub fn note(&mut self, went_well: bool, now_ms: u64) {
         let (day, (last, days)) = (now_ms / DAY_MS, self.failed);
@@ -134,6 +162,7 @@ impl Chores {
 impl Housekeeping<'_> {
     /// Does the chores that are due, and returns a sentence for each.
     pub async fn run(&self, chores: &mut Chores) -> Vec<String> {
+        chores.begin(self.begun_ms);
         let mut results = vec![("The backup was not compared with the last", Box::pin(self.compare(chores)).await)];
         if self.is_due(chores.sampled_ms, WEEKLY_MS) && self.is_due(chores.tried_ms, DAILY_MS) {
             chores.tried_ms = self.begun_ms;
@@ -146,10 +175,9 @@ impl Housekeeping<'_> {
             }
             results.push(("No space was freed", Box::pin(self.prune(chores)).await));
         }
-        chores.note(
-            !self.is_due(chores.sampled_ms, WEEKLY_MS) && results.iter().all(|(_, result)| result.is_ok()),
-            self.begun_ms,
-        );
+        let are_finished = results.iter().all(|(_, result)| result.is_ok());
+        chores.note(are_finished && !self.is_due(chores.sampled_ms, WEEKLY_MS), self.begun_ms);
+        chores.advanced_ms.take_if(|_| are_finished);
         let sentences =
             results.into_iter().map(|(what, result)| result.unwrap_or_else(|why| Some(format!("{what}: {why}."))));
         sentences.flatten().collect()
@@ -180,8 +208,9 @@ impl Housekeeping<'_> {
     async fn sample(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
         let (session, seed) = (self.session, chores.damaged.unwrap_or(self.begun_ms));
         let part = session.on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
-        let checked =
-            session.check(&session.state().await?, Some(Portion::random(part, seed)), &Progress::default()).await?;
+        let progress = Arc::default();
+        let _shown = self.observer.working_on(CHECKING, &progress, session);
+        let checked = session.sample(&session.state().await?, Portion::random(part, seed), &progress).await?;
         let is_unread = !checked.wrong.is_empty()
             || !checked.losses.all.is_empty()
             || checked.lacking.iter().any(|it| it.spare().is_none());
@@ -247,7 +276,7 @@ impl Housekeeping<'_> {
         Ok(sorted.into_iter().take(own.len() / GENTLY).map(|(kept, _)| kept.key.clone()).collect())
     }
 
-    /// A plan reads all trees, so there is one only each week, or after the vault has grown by half.
+    /// There is a plan each week, and after the vault has grown by half. A prune that is interrupted stays due.
     async fn prune(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
         let (session, (weighed_ms, weight)) = (self.session, chores.weighed);
         let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
@@ -261,7 +290,13 @@ impl Housekeeping<'_> {
         let is_worth_it = waste > bytes / WORTH
             || self.is_due(chores.pruned_ms.max(*chores.first_ms.get_or_insert(self.begun_ms)), PRUNE_MS);
         if is_worth_it {
-            prune.run(&Progress::default(), self.observer).await?;
+            let progress = Arc::<Progress>::default();
+            let _shown = self.observer.working_on(PRUNING, &progress, session);
+            let pruned = prune.run(&progress, self.observer).await;
+            if progress.bytes_sent.load(Ordering::Relaxed) > 0 {
+                chores.note_progress(PRUNING, session.now_ms());
+            }
+            pruned?;
             chores.pruned_ms = self.begun_ms;
         }
         chores.weighed = (self.begun_ms, needed);

@@ -1,20 +1,29 @@
 //! Copies all snapshots and present files into another vault, and compares every byte. It never changes the source.
 //!
 //! A snapshot is copied as its differences from the one before it, and committed alone. A later run skips those that
-//! are there, and uploads no chunk twice.
+//! are there. Checkpoints commit the start of a snapshot as an incomplete one, and a journal has the place in it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use serde::Serialize;
 
 use super::TaskError;
 use crate::session::{
-    CHECKPOINT_INTERVAL, Differences, Draft, ListedSnapshot, Progress, Reader, Session, SessionError, State,
+    CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, Journal, ListedSnapshot, Progress, Reader,
+    Session, SessionError, State, Taken, Writer,
 };
 use crate::vault::entry::{Content, Entry};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Change;
+
+/// The tag of the start of a snapshot.
+const UNFINISHED: &str = "being-copied";
+
+/// A larger file is fetched alone, so that a later run can begin in its middle. It is compared in steps of this size.
+const STEP: u64 = 64 << 20;
 
 /// Files that are fetched together.
 const BATCH: usize = 1024;
@@ -50,17 +59,96 @@ fn copy_of<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a S
 }
 
 async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Change>>, SessionError> {
-    let mut batch = Vec::new();
+    let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH
+        && bytes < 4 * STEP
         && let Some(difference) = differences.next().await?
     {
+        bytes += difference.right.as_ref().map_or(0, |entry| entry.size);
         batch.push((difference.key, difference.right));
     }
     Ok((!batch.is_empty()).then_some(batch))
 }
 
-fn entries(batch: &[Change]) -> impl Iterator<Item = Entry> {
-    batch.iter().filter_map(|(_, entry)| entry.clone())
+/// Streams the files that are not fetched alone.
+fn stream_small(reader: &Reader, batch: &[Change]) -> FileStream {
+    reader.stream_all(batch.iter().filter_map(|(_, entry)| entry.clone()).filter(|entry| entry.size <= STEP))
+}
+
+/// The copying of one tree.
+struct Copier<'a> {
+    writer: &'a mut Writer,
+    journal: &'a Journal,
+    progress: &'a Progress,
+    source: Reader,
+    /// `None` for the present files.
+    snapshot: Option<Unfinished>,
+}
+
+/// A snapshot that is being copied.
+struct Unfinished {
+    draft: Draft,
+    /// The start as it is to be listed, and the key of the one that is listed.
+    start: Snapshot,
+    listed: Option<Bytes>,
+    /// The last key that the draft has, among the differences from the tree `before`.
+    through: Bytes,
+    before: [u8; 32],
+}
+
+impl Copier<'_> {
+    async fn copy(&mut self, batch: Vec<Change>) -> Result<(), SessionError> {
+        let mut small = stream_small(&self.source, &batch);
+        for (key, entry) in batch {
+            let file = match &entry {
+                Some(entry) => Some(self.file(entry, &mut small).await?),
+                None => None,
+            };
+            match (&mut self.snapshot, entry.zip(file)) {
+                (Some(it), Some((entry, file))) => {
+                    self.writer.draw_file(&mut it.draft, key.clone(), entry, file).await?
+                }
+                (Some(it), None) => self.writer.draw(&mut it.draft, key.clone(), None).await?,
+                (None, Some((mut entry, file))) => {
+                    self.writer.fill_in(&mut entry, file).await?;
+                    self.writer.put_entry(key.clone(), entry).await?;
+                }
+                (None, None) => {}
+            }
+            self.snapshot.iter_mut().for_each(|it| it.through = key.clone());
+            if self.writer.is_checkpoint_due(CHECKPOINT_INTERVAL) {
+                self.checkpoint().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn file(&mut self, file: &Entry, small: &mut FileStream) -> Result<Taken, SessionError> {
+        let (name, mut alone) = (self.journal.name(&[&file.identity()]), None);
+        let mut chunks = Chunks::default();
+        if file.size > STEP {
+            chunks = self.writer.saved_chunks(self.journal, name, self.progress).await?;
+            alone = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
+        }
+        let (mut copying, stream) = (Copying::after(chunks, file), alone.as_mut().unwrap_or(small));
+        loop {
+            if let Some(taken) = self.writer.copy_in((file, &mut copying), stream, self.progress).await? {
+                return Ok(taken);
+            }
+            self.checkpoint().await?;
+            copying.chunks.save(self.journal, name);
+        }
+    }
+
+    async fn checkpoint(&mut self) -> Result<(), SessionError> {
+        if let Some(Unfinished { draft, start, listed, through, before }) = &mut self.snapshot {
+            let kept = self.writer.keep(draft, start.clone(), listed.take()).await?;
+            self.journal.set(self.journal.name(&[kept.id.as_bytes(), before]), through);
+            self.journal.save();
+            *listed = Some(kept.key);
+        }
+        self.writer.try_checkpoint(self.progress).await
+    }
 }
 
 impl<'a> Move<'a> {
@@ -83,100 +171,207 @@ impl<'a> Move<'a> {
     }
 
     fn source(&self, snapshot: &Snapshot) -> Reader {
-        self.from.reader(&self.state.at(snapshot))
+        self.from.reader(&self.state.at(snapshot)).with_catalog()
+    }
+
+    fn journal(&self, step: &[u8]) -> Journal {
+        self.to.journal(&[b"move", self.from.vault_id().as_bytes(), step])
+    }
+
+    /// About how many bytes are to be read: the present files, and the largest snapshot of each series.
+    fn bytes(&self) -> u64 {
+        let mut largest = BTreeMap::new();
+        for (_, ListedSnapshot { snapshot, .. }) in &self.snapshots {
+            let size = largest.entry((&snapshot.host, &snapshot.paths)).or_insert(0);
+            *size = snapshot.size().max(*size);
+        }
+        largest.into_values().fold(self.state.bytes, u64::saturating_add)
     }
 
     /// Copies what the new vault lacks. A present file that it has already stays as it is.
     pub async fn copy(&self, progress: &Progress) -> Result<(), TaskError> {
-        let mut writer = self.to.writer().await?;
+        let (mut writer, journal) = (self.to.writer().await?, self.journal(b"copy"));
         writer.know_chunks(true).await?;
+        progress.total.store(self.bytes(), Ordering::Relaxed);
         let mut there = self.to.snapshots(writer.base()).await?;
         for (before, kept @ ListedSnapshot { snapshot, .. }) in &self.snapshots {
             if copy_of(snapshot, &there).is_some() {
                 continue;
             }
-            let (mut draft, older, newer) =
-                (Draft::after(copy_of(before, &there)), self.source(before), self.source(snapshot));
-            let mut differences = older.differences(&newer);
-            while let Some(batch) = next_batch(&mut differences).await? {
-                let mut stream = newer.stream_all(entries(&batch));
-                for (key, entry) in batch {
-                    let copy = match entry {
-                        Some(entry) => Some(writer.copy_in(entry, &mut stream, progress).await?),
-                        None => None,
-                    };
-                    writer.draw(&mut draft, key, copy).await?;
-                }
+            let start = Snapshot { complete: false, tags: vec![UNFINISHED.into()], ..snapshot.clone().clipped() };
+            let is_start =
+                |it: &Snapshot| (it.time_ms, &it.tags, &it.paths) == (start.time_ms, &start.tags, &start.paths);
+            let base = before.files.as_ref().map_or([0; 32], |root| root.id.0);
+            let listed = there.iter().find(|it| is_start(&it.snapshot));
+            let place =
+                listed.and_then(|it| Some((&it.snapshot, journal.note(journal.name(&[it.id.as_bytes(), &base]))?)));
+            let draft = Draft::after(place.as_ref().map(|(start, _)| *start).or(copy_of(before, &there)));
+            let through = Bytes::from(place.map(|(_, key)| key).unwrap_or_default());
+            let unfinished = Unfinished {
+                draft,
+                start,
+                listed: listed.map(|it| it.key.clone()),
+                through: through.clone(),
+                before: base,
+            };
+            let (older, source) = (self.source(before), self.source(snapshot));
+            let mut differences = older.differences(&source);
+            let mut copier =
+                Copier { writer: &mut writer, journal: &journal, progress, source, snapshot: Some(unfinished) };
+            while let Some(mut batch) = next_batch(&mut differences).await? {
+                let done = batch.drain(..batch.partition_point(|(key, _)| *key <= through));
+                Progress::add(&progress.bytes_read, done.filter_map(|(_, entry)| Some(entry?.size)).sum());
+                copier.copy(batch).await?;
             }
-            // What did not count as the latest must not begin to.
-            let by = kept.by.filter(|_| !self.from.owns(kept));
-            writer.keep_as(by, &mut draft, snapshot.clone().clipped(), None).await?;
+            if let Some(Unfinished { mut draft, listed, .. }) = copier.snapshot {
+                // What did not count as the latest must not begin to.
+                let by = kept.by.filter(|_| !self.from.owns(kept));
+                writer.keep_as(by, &mut draft, snapshot.clone().clipped(), listed).await?;
+            }
             writer.checkpoint(progress).await?;
             there = self.to.snapshots(writer.base()).await?;
         }
+        self.copy_present(Copier {
+            writer: &mut writer,
+            journal: &journal,
+            progress,
+            source: self.present(),
+            snapshot: None,
+        })
+        .await?;
+        writer.commit().await?;
+        journal.end();
+        Ok(())
+    }
 
-        let (nothing, present) = (self.source(&Snapshot::default()), self.from.reader(self.state));
-        let mut all = nothing.differences(&present);
+    fn present(&self) -> Reader {
+        self.from.reader(self.state).with_catalog()
+    }
+
+    async fn copy_present(&self, mut copier: Copier<'_>) -> Result<(), SessionError> {
+        let nothing = self.source(&Snapshot::default());
+        let mut all = nothing.differences(&copier.source);
         while let Some(batch) = next_batch(&mut all).await? {
             let mut lacking = Vec::new();
             for (key, entry) in batch {
-                if writer.get(&key).await?.is_none() {
-                    lacking.extend(entry.map(|entry| (key, entry)));
+                match copier.writer.get(&key).await? {
+                    Some(there) => Progress::add(&copier.progress.bytes_read, there.size),
+                    None => lacking.push((key, entry)),
                 }
             }
-            let mut stream = present.stream_all(lacking.iter().map(|(_, entry)| entry.clone()));
-            for (key, entry) in lacking {
-                let copy = writer.copy_in(entry, &mut stream, progress).await?;
-                writer.put_entry(key, copy).await?;
-                writer.checkpoint_if_due(CHECKPOINT_INTERVAL, progress).await?;
-            }
+            copier.copy(lacking).await?;
         }
-        Ok(writer.commit().await.map(drop)?)
+        Ok(())
     }
 
     /// Reads both vaults, and fails unless the new one has every name, attribute and byte.
     pub async fn compare(&self, progress: &Progress) -> Result<Copied, TaskError> {
         let state = self.to.state_onwards().await?;
-        let there = self.to.snapshots(&state).await?;
+        let (there, journal) = (self.to.snapshots(&state).await?, self.journal(b"compare"));
+        progress.total.store(self.bytes(), Ordering::Relaxed);
+        // The copy's trees come from the cluster, not from the catalog.
+        let comparer =
+            |original, copy: &State| Comparer { original, copy: self.to.reader(copy), journal: &journal, progress };
         for (before, ListedSnapshot { id, snapshot, .. }) in &self.snapshots {
             let copy =
                 copy_of(snapshot, &there).ok_or_else(|| TaskError::NotCopied(format!("snapshot {id}").into()))?;
-            compare(&self.source(before), &self.source(snapshot), &self.to.reader(&state.at(copy)), progress).await?;
+            comparer(self.source(snapshot), &state.at(copy)).compare(&self.source(before)).await?;
         }
-        compare(&self.source(&Snapshot::default()), &self.from.reader(self.state), &self.to.reader(&state), progress)
-            .await?;
+        comparer(self.present(), &state).compare(&self.source(&Snapshot::default())).await?;
+        journal.end();
         Ok(Copied { snapshots: self.snapshots.len() as u64, files: self.state.files })
     }
 }
 
-/// Compares an original with its copy, where it differs from the state `before` it.
-async fn compare(before: &Reader, original: &Reader, copy: &Reader, progress: &Progress) -> Result<(), TaskError> {
-    let mut differences = before.differences(original);
-    while let Some(batch) = next_batch(&mut differences).await? {
-        let mut copied = Vec::new();
-        for (key, _) in &batch {
-            copied.push((key.clone(), copy.get(key).await?));
+/// Compares one tree with its copy. The journal has the batches and steps that were found equal.
+struct Comparer<'a> {
+    original: Reader,
+    copy: Reader,
+    journal: &'a Journal,
+    progress: &'a Progress,
+}
+
+impl Comparer<'_> {
+    /// Compares them where the original differs from the state `before` it.
+    async fn compare(&self, before: &Reader) -> Result<(), TaskError> {
+        let mut differences = before.differences(&self.original);
+        while let Some(batch) = next_batch(&mut differences).await? {
+            let name = self.name(&batch[batch.len() - 1].0, 0..0);
+            if self.journal.has(name) {
+                Progress::add(
+                    &self.progress.bytes_read,
+                    batch.iter().filter_map(|(_, it)| Some(it.as_ref()?.size)).sum(),
+                );
+                continue;
+            }
+            self.compare_batch(&batch).await?;
+            self.journal.set(name, &[]);
+            self.journal.save_if_due();
         }
-        let (ours, theirs) =
-            (digests(original, &batch, &Progress::default()).await?, digests(copy, &copied, progress).await?);
+        Ok(())
+    }
+
+    /// Names a place in these two trees.
+    fn name(&self, key: &[u8], range: Range<u64>) -> i64 {
+        let [original, copy] =
+            [&self.original, &self.copy].map(|it| it.root.as_ref().map_or([0; 32], |root| root.id.0));
+        self.journal.name(&[&original, &copy, key, &range.start.to_le_bytes(), &range.end.to_le_bytes()])
+    }
+
+    async fn compare_batch(&self, batch: &[Change]) -> Result<(), TaskError> {
+        let mut copied = Vec::new();
+        for (key, _) in batch {
+            copied.push((key.clone(), self.copy.get(key).await?));
+        }
+        let (ours, theirs) = (
+            digests(&self.original, batch, &Progress::default()).await?,
+            digests(&self.copy, &copied, self.progress).await?,
+        );
         if let Some(at) = ours.iter().zip(&theirs).position(|(ours, theirs)| ours != theirs) {
             return Err(TaskError::NotCopied(batch[at].0.clone()));
         }
+        for ((key, original), (_, copy)) in batch.iter().zip(copied) {
+            if let Some((original, copy)) = original.clone().zip(copy).filter(|(it, _)| it.size > STEP) {
+                self.compare_large(key, original, copy).await?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
+
+    async fn compare_large(&self, key: &Bytes, original: Entry, copy: Entry) -> Result<(), TaskError> {
+        let (size, files) = (original.size, [self.original.open(original), self.copy.open(copy)]);
+        for range in (0..size).step_by(STEP as usize).map(|start| start..size.min(start + STEP)) {
+            let (name, len) = (self.name(key, range.clone()), range.end - range.start);
+            if !self.journal.has(name) {
+                let [mut ours, mut theirs] = files.each_ref().map(|file| file.stream(range.clone()));
+                if digest(&mut ours, len).await? != digest(&mut theirs, len).await? {
+                    return Err(TaskError::NotCopied(key.clone()));
+                }
+                self.journal.set(name, &[]);
+                self.journal.save_if_due();
+            }
+            Progress::add(&self.progress.bytes_read, len);
+        }
+        Ok(())
+    }
 }
 
-/// The entries with a hash of their bytes in place of their contents.
+/// The hash of a stream's next bytes.
+async fn digest(stream: &mut FileStream, mut left: u64) -> Result<blake3::Hash, SessionError> {
+    let mut hasher = blake3::Hasher::new();
+    while left > 0 {
+        hasher.update(&stream.next_of(&mut left).await?);
+    }
+    Ok(hasher.finalize())
+}
+
+/// The entries with a hash of their bytes in place of their contents. A large file's bytes are left out.
 async fn digests(reader: &Reader, batch: &[Change], progress: &Progress) -> Result<Vec<Option<Entry>>, SessionError> {
-    let (mut stream, mut digests) =
-        (reader.stream_all(entries(batch)), Vec::from_iter(batch.iter().map(|it| it.1.clone())));
+    let (mut stream, mut digests) = (stream_small(reader, batch), Vec::from_iter(batch.iter().map(|it| it.1.clone())));
     for entry in digests.iter_mut().flatten() {
-        let (mut hasher, mut left) = (blake3::Hasher::new(), entry.size);
-        while left > 0 {
-            hasher.update(&stream.next_of(&mut left).await?);
-        }
-        Progress::add(&progress.bytes_read, entry.size);
-        entry.content = Content::Inline(Bytes::copy_from_slice(hasher.finalize().as_bytes()));
+        let len = if entry.size <= STEP { entry.size } else { 0 };
+        entry.content = Content::Inline(Bytes::copy_from_slice(digest(&mut stream, len).await?.as_bytes()));
+        Progress::add(&progress.bytes_read, len);
     }
     Ok(digests)
 }

@@ -1,11 +1,12 @@
 //! How a task tells its front end what it meets on the way.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::TaskError;
 use crate::archive::{Event, Reporter, RestoreError};
-use crate::session::{ListedSnapshot, State};
+use crate::session::{ListedSnapshot, Progress, Session, State};
 use crate::vault::merge::Conflict;
 
 /// After waiting this long, say what for.
@@ -18,6 +19,11 @@ pub trait Observer: Reporter {
 
     /// The task has waited some seconds for `what`. The result, such as a spinner, is dropped when the wait ends.
     fn waiting_for(&self, _what: &str) -> Box<dyn Send> {
+        Box::new(())
+    }
+
+    /// The task begins a long step, such as "pruning". The result, such as a bar, is dropped when the step ends.
+    fn working_on(&self, _what: &str, _progress: &Arc<Progress>, _session: &Session) -> Box<dyn Send> {
         Box::new(())
     }
 }

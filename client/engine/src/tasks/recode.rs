@@ -7,8 +7,9 @@ use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
 use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
 
-/// Bytes that one night stores again. They take about an hour on a line of 10 Mbit/s.
-const NIGHTLY_BYTES: u64 = 4 << 30;
+/// A nightly recode leaves the rest for the next night after so many milliseconds, so that no backup waits.
+/// They are counted by the time of day, so a laptop that sleeps meanwhile stops soon after it wakes.
+const NIGHT_MS: u64 = 16 * 3_600_000;
 
 /// The weak data of a vault, as it was last found.
 pub struct Recode<'a> {
@@ -55,8 +56,8 @@ impl<'a> Recode<'a> {
         Self::within(session, state, None, observer).await
     }
 
-    /// Finds what one night should store again unasked: the weakest data, as far as the night's budget and the room go.
-    /// Data without any parity has no budget. Returns `None` if that has to wait for machines or for room.
+    /// Finds what one night should store again unasked: the weakest data, as far as the room goes.
+    /// Data without any parity may take all room. Returns `None` if that has to wait for machines or for room.
     pub async fn plan_night(
         session: &'a Session,
         state: &State,
@@ -64,7 +65,7 @@ impl<'a> Recode<'a> {
     ) -> Result<Option<Self>, TaskError> {
         let budget = match session.weakest_known().m() {
             0 => session.room_to_move().await,
-            _ => session.room_to_recode().await.min(NIGHTLY_BYTES),
+            _ => session.room_to_recode().await,
         };
         if budget == 0 || session.scheme_for_now() != session.scheme() {
             return Ok(None);
@@ -92,14 +93,15 @@ impl<'a> Recode<'a> {
         &self.weak
     }
 
-    /// Stores the weak data again, in one commit.
+    /// Stores the weak data again, with checkpoints.
     pub async fn run(
         &mut self,
         mut writer: Writer,
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<Recoded, TaskError> {
-        let Moved { chunks, left, why } = writer.recode(&self.weak, progress).await?;
+        let until_ms = if self.is_nightly { self.session.now_ms().saturating_add(NIGHT_MS) } else { u64::MAX };
+        let Moved { chunks, left, why } = writer.recode_until(&self.weak, until_ms, progress).await?;
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));

@@ -24,6 +24,7 @@ pub(crate) use self::concerns::OVERDUE_MS;
 pub use self::concerns::{Concern, ScheduledBackup};
 pub use self::guard::Guarded;
 pub use self::reports::Reports;
+use super::housekeeping::Chores;
 use super::{Observer, TaskError, waiting};
 use crate::archive::readable_snapshots;
 use crate::exit::ExitCode;
@@ -64,6 +65,10 @@ pub struct Status {
     pub is_staging_stuck: bool,
     /// The agent thins the snapshots out. Set it before asking.
     pub is_thinned: bool,
+    /// How long the search for signs of a thief may take, if no person waits for it. Set it before asking.
+    pub patience: Option<Duration>,
+    /// How the agent's housekeeping stands.
+    pub chores: Chores,
     /// What waits on this machine or in this vault. See [`Status::waiting`].
     pub waits: Vec<String>,
     /// Why this machine's own node is away. It takes the place of the general advice on absent machines.
@@ -94,12 +99,9 @@ impl Status {
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
-        let mut guard = Guarded::of(session);
+        let (mut guard, patience) = (Guarded::of(session), self.patience.unwrap_or(deadline.min(guard::DEADLINE)));
         if let Ok(Ok(state)) = &read {
-            tokio::join!(
-                self.find_deletions(session, state),
-                guard.search(session, state, deadline.min(guard::DEADLINE))
-            );
+            tokio::join!(self.find_deletions(session, state), guard.search(session, state, patience));
         }
         self.concerns.extend(self.guard.insert(guard).concern());
         if begun.elapsed() >= REPORTS_LAST {
@@ -156,6 +158,7 @@ impl Status {
     pub fn concerns(&self) -> Vec<Concern> {
         let mut all = self.concerns.clone();
         all.extend(self.is_staging_stuck.then(concerns::of_staging));
+        all.extend(self.chores.stalled_ms(self.now_ms).map(concerns::of_chores));
         all.extend(concerns::of_backups(&self.nightlies, &self.scheduled, self.now_ms));
         all.sort_by_key(|concern| concern.kind);
         all

@@ -20,10 +20,6 @@ use super::{NodeStore, Relocate, StoredObject, VaultError, unreadable, unwritabl
 /// References in a full list: about 500 MiB of file.
 pub const LIST_LEN: usize = 1000;
 
-/// A list that covers this many bytes belongs to the spine. A smaller one covers about as much as its own stripe, and
-/// is stored with the data.
-const SPINE_BYTES: u64 = 64 << 20;
-
 /// Newest format version of a list.
 pub const LIST_VERSION: u16 = 1;
 
@@ -78,10 +74,6 @@ impl StoredObject for List {
     fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError> {
         Self::decode(plain, container).map(drop).map_err(unwritable("a chunk list"))
     }
-
-    fn is_spine(&self) -> bool {
-        self.refs.iter().fold(0u64, |sum, item| sum.saturating_add(item.size)) >= SPINE_BYTES
-    }
 }
 
 /// Gathers a file's chunks, in order, into the content of an entry.
@@ -131,6 +123,19 @@ impl ContentBuilder {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.levels.is_empty()
+    }
+
+    /// Bytes of the chunks so far.
+    pub(crate) fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// The references that [`ContentBuilder::finish`] has to store in lists. 0 if they fit into the entry.
+    pub(crate) fn unlisted(&self) -> usize {
+        match &self.levels[..] {
+            [chunks] if chunks.len() <= DIRECT_LIMIT => 0,
+            levels => levels.iter().map(Vec::len).sum(),
+        }
     }
 
     /// The file's content and its size in bytes.

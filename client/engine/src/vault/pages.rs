@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::id::{ChunkId, Digest, StripeId};
+use potluck_proto::id::{ChunkId, StripeId};
 use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, NONCE_LEN, TAG_LEN};
@@ -29,10 +29,6 @@ pub(crate) struct Pages {
 impl Pages {
     pub(crate) fn of_chunk(keys: &VaultKeys, id: &ChunkId) -> Self {
         Self::derive(keys, b"cached chunk", id.as_bytes())
-    }
-
-    pub(crate) fn of_object(keys: &VaultKeys, hash: &Digest) -> Self {
-        Self::derive(keys, b"cached object", hash.as_bytes())
     }
 
     /// For the stored bytes of a stripe's mebibyte with this number.
@@ -110,7 +106,7 @@ mod tests {
         assert_eq!(pages.open(len, &(PAGE..PAGE + 1), first), None, "another page");
         assert_eq!(pages.open(PAGE, &(0..PAGE), first), None, "a shortened plaintext");
         assert_eq!(pages.open(0, &(0..0), &[]), None, "no tag vouches for an empty plaintext");
-        for other in [Pages::of_chunk(&keys, &ChunkId([2; 32])), Pages::of_object(&keys, &Digest([1; 32]))] {
+        for other in [Pages::of_chunk(&keys, &ChunkId([2; 32])), Pages::of_area(&keys, &StripeId([1; 32]), 0)] {
             assert_eq!(other.open(len, &(0..1), first), None);
         }
     }

@@ -83,5 +83,39 @@ pub async fn lookup<S: NodeStore>(
     Ok(first.map(|(key, entry)| (dir.clone(), (key == dir).then_some(entry))))
 }
 
+/// Bytes of the entries whose keys begin with `prefix`. A subtree that lies wholly among them is not loaded.
+pub(crate) async fn size_below<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    prefix: &[u8],
+) -> Result<u64, VaultError> {
+    // Each subtree, with whether its first key and its last are known to have the prefix.
+    let mut open = Vec::from_iter(root.clone().map(|root| (root, prefix.is_empty(), prefix.is_empty())));
+    let mut bytes = 0_u64;
+    while let Some((subtree, mut begins_within, ends_within)) = open.pop() {
+        if begins_within && ends_within {
+            bytes = bytes.saturating_add(subtree.size);
+            continue;
+        }
+        match &cache::load(store, keys, &subtree).await?.items {
+            Items::Entries(entries) => {
+                let within = entries.iter().filter(|(key, _)| key.starts_with(prefix));
+                bytes = within.fold(bytes, |sum, (_, entry)| sum.saturating_add(entry.size));
+            }
+            Items::Children(children) => {
+                for (last, child) in children.iter().skip_while(|(last, _)| last[..] < *prefix) {
+                    open.push((child.clone(), begins_within, last.starts_with(prefix)));
+                    begins_within = last.starts_with(prefix);
+                    if !begins_within {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+    Ok(bytes)
+}
+
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,10 @@ use crate::session::home::DEFAULT_VAULT;
 use crate::tasks::routine::Record;
 
 /// A cluster that cannot be asked must not hold back the notices about the backups.
-const SURVEY_DEADLINE: Duration = Duration::from_secs(180);
+const SURVEY_DEADLINE: Duration = Duration::from_secs(420);
+
+/// The part of that for the search for signs of a thief. It may have to fetch what another device has changed.
+const SEARCH_DEADLINE: Duration = Duration::from_secs(240);
 
 pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, now_ms) = (context.folder()?, (context.environment.clock)());
@@ -32,7 +35,9 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
         findings.add_full_disk();
     }
     if told.is_survey_due(&journal, now_ms) {
-        if let Ok(Ok(status)) = tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context))).await {
+        if let Ok(Ok(status)) =
+            tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context, Some(SEARCH_DEADLINE)))).await
+        {
             findings.add(&status);
         }
         told.surveyed(&findings, now_ms);

@@ -67,6 +67,8 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     if !outcome.is_good() || is_halted || key.needs_passphrase()? == Some(true) {
         return Ok(());
     }
+    journal.chores.begin(begun_ms);
+    journal.write(&vault)?;
     let keep_house = async {
         let session =
             Session::open(&Environment { speed: ran.speed, ..context.environment.clone() }, key, None).await?;

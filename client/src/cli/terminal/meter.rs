@@ -31,6 +31,9 @@ const COLUMNS: usize = 80;
 /// Columns of the bar itself.
 const BAR: usize = 8;
 
+/// The form of a transfer whose size is known.
+const WITH_BAR: &str = "{spinner} {prefix} {bar:8} {wide_msg}";
+
 /// A transfer must run this long before its end is estimated.
 const FORETOLD: Duration = Duration::from_secs(1);
 
@@ -196,10 +199,17 @@ fn room(what: &str) -> usize {
     os::columns(std::io::stderr()).unwrap_or(COLUMNS).saturating_sub(2 + what.len() + 1 + BAR + 1)
 }
 
+fn set_form(bar: &ProgressBar, form: &str) {
+    // The templates are constants and valid. A bad one would show the default bar.
+    if let Ok(style) = ProgressStyle::with_template(form) {
+        bar.set_style(style.progress_chars("━╸─"));
+    }
+}
+
 impl Meter {
     /// A bar for `total` bytes; 0 means unknown. Needs a Tokio runtime.
     pub(crate) fn bytes(screen: &Screen, what: &str, total: u64) -> Self {
-        let form = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { "{spinner} {prefix} {bar:8} {wide_msg}" };
+        let form = if total == 0 { "{spinner} {prefix}  {wide_msg}" } else { WITH_BAR };
         let mut meter = Self::with(screen, what, total, form);
         if !screen.measures() {
             return meter;
@@ -219,6 +229,11 @@ impl Meter {
                     done = progress.bytes_read.load(Ordering::Relaxed);
                     sent = progress.bytes_sent.load(Ordering::Relaxed);
                     waiting = progress.bytes_waiting.load(Ordering::Relaxed);
+                    // A prune or a check learns its size on the way.
+                    if let (None, total @ 1..) = (bar.length(), progress.total.load(Ordering::Relaxed)) {
+                        bar.set_length(total);
+                        set_form(&bar, WITH_BAR);
+                    }
                     // A file may have grown since it was measured.
                     if bar.length().is_some_and(|total| done > total) {
                         bar.set_length(done);
@@ -260,10 +275,7 @@ impl Meter {
     fn with(screen: &Screen, what: &str, total: u64, form: &str) -> Self {
         let target = if screen.draws() { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
         let bar = ProgressBar::with_draw_target((total > 0).then_some(total), target);
-        // The templates are constants and valid. A bad one would show the default bar.
-        if let Ok(style) = ProgressStyle::with_template(form) {
-            bar.set_style(style.progress_chars("━╸─"));
-        }
+        set_form(&bar, form);
         bar.set_prefix(what.to_string());
         if !bar.is_hidden() {
             bar.enable_steady_tick(TICK);

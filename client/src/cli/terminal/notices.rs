@@ -1,5 +1,7 @@
 //! Turns the notices of a task into warnings.
 
+use std::sync::Arc;
+
 use potluck_proto::text::excerpt;
 
 use super::meter::Meter;
@@ -7,11 +9,18 @@ use super::screen::Screen;
 use crate::archive::{Event, Reporter};
 use crate::cli::failure;
 use crate::human::{self, short};
+use crate::session::{Progress, Session};
 use crate::tasks::status::doubts;
 use crate::tasks::{Notice, Observer};
 use crate::vault::merge::Conflict;
 
 impl Observer for Screen {
+    fn working_on(&self, what: &str, progress: &Arc<Progress>, session: &Session) -> Box<dyn Send> {
+        let mut meter = Meter::bytes(self, what, 0);
+        meter.follow(progress, session);
+        Box::new(meter)
+    }
+
     fn notice(&self, notice: Notice<'_>) {
         match notice {
             Notice::BuildsOn(state) => doubts(state).into_iter().for_each(|doubt| self.warn(doubt)),

@@ -30,6 +30,7 @@ const SEARCH_DEADLINE: Duration = Duration::from_secs(3600);
 #[command(
     after_help = "Data is kept in blocks, each in pieces on several nodes. The nodes have to prove every piece.\n\
 The others rebuild any piece that a node cannot prove. File contents are read only with --read-data.\n\
+A check that is interrupted after a minute or more goes on where it was, if you repeat it within two weeks.\n\
 The exit code is 5 if some files cannot be read now or would not survive the loss of one more node, and 6 if \
 something is damaged or lacks too many pieces while no node is away or declared lost."
 )]
@@ -150,7 +151,7 @@ async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State)
         waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
         guard.large_deletions.iter().for_each(|large| screen.warn(large.text()));
         if !guard.searched {
-            screen.warn("the vault's history could not be searched for large deletions");
+            screen.warn(format!("the vault's history could not be searched for {}", guard.unchecked.join(" and ")));
         }
     }
     let Some(concern) = guard.concern() else { return ExitCode::Success };

@@ -29,7 +29,8 @@ use crate::os::simulated;
 use crate::os::xattrs::xattrs;
 use crate::os::{FileIdentity, FileMetadata, Xattrs, names};
 use crate::session::{
-    CHECKPOINT_INTERVAL, Draft, Holes, ListedSnapshot, Preparing, Progress, Reader, SessionError, Writer,
+    CHECKPOINT_INTERVAL, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError, Taken,
+    Writer,
 };
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -55,6 +56,13 @@ impl Holes for Stoppable<Bounded> {
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
         if self.stop.load(Ordering::Relaxed) { Ok(0) } else { self.file.skip_zeros(block, most) }
     }
+}
+
+/// Names a file as it is now.
+fn name_in(journal: &Journal, key: &[u8], metadata: &Stat) -> i64 {
+    let (ctime_ns, inode) = stamp(metadata);
+    let numbers = [metadata.len(), inode, metadata.mtime_ns().cast_unsigned(), ctime_ns.cast_unsigned()];
+    journal.name(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
 }
 
 /// A change to the snapshot's tree, in order.
@@ -93,6 +101,8 @@ pub(super) struct Pass<'a> {
     /// A stream cannot be read twice, so such a pass must not be repeated.
     pub(super) has_opened_stream: bool,
     pub(super) stats: BackupStats,
+    /// Has the place in a large file.
+    pub(super) journal: Journal,
 }
 
 /// The snapshot under construction.
@@ -107,7 +117,9 @@ pub(super) struct Work {
 impl<'a> Pass<'a> {
     /// Starts a pass and reports the named paths that are missing.
     pub(super) fn new(backup: &'a Backup<'a>, reporter: &'a dyn Reporter) -> Self {
+        let job = Vec::from_iter([&b"backup"[..]].into_iter().chain(backup.source.paths.iter().map(|path| &path[..])));
         let mut pass = Self {
+            journal: backup.session.journal(&job),
             backup,
             reporter,
             related: Related::default(),
@@ -428,6 +440,7 @@ impl<'a> Pass<'a> {
                 Some(Step::Reading(file)) => {
                     self.reading -= 1;
                     self.take(writer, work, *file).await?;
+                    self.checkpoint(writer, work).await?;
                 }
             }
         }
@@ -435,9 +448,10 @@ impl<'a> Pass<'a> {
     }
 
     async fn take(&mut self, writer: &mut Writer, work: &mut Work, file: Reading) -> Result<(), SessionError> {
-        let Reading { key, path, mut entry, old, metadata, source } = file;
-        let content = match writer.take(source, old.as_ref(), &self.backup.progress).await {
-            Ok((content, _)) => content,
+        let Reading { key, path, entry, old, metadata, source } = file;
+        let name = name_in(&self.journal, &key, &metadata);
+        let content = match self.upload(writer, work, (source, name), old.as_ref()).await {
+            Ok(content) => content,
             Err(SessionError::Source(error)) => {
                 let Some(secret) = Secret::behind(&error) else {
                     self.cannot_read(&path, error, old.as_ref());
@@ -449,17 +463,40 @@ impl<'a> Pass<'a> {
             }
             Err(error) => return Err(error),
         };
-        if self.stopped() && content.size < metadata.len() {
+        if self.stopped() && content.size() < metadata.len() {
             // A partial file gets no entry. The next backup finds its chunks already sent.
             return Ok(());
         }
         if !is_unmodified(&path, &metadata) {
             self.reporter.report(Event::ChangedWhileRead(&path));
         }
-        (entry.size, entry.content) = (content.size, content.content);
-        self.count(old.is_some(), false, entry.size);
+        self.count(old.is_some(), false, content.size());
         Progress::add(&self.backup.progress.files, 1);
-        writer.draw(&mut work.draft, key, Some(entry)).await
+        writer.draw_file(&mut work.draft, key, entry, content).await
+    }
+
+    /// Uploads a file's chunks, with checkpoints on the way. It goes on where an earlier run has made its last.
+    async fn upload(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        (source, name): (Preparing<Stoppable<Bounded>>, i64),
+        old: Option<&Entry>,
+    ) -> Result<Taken, SessionError> {
+        let progress = &*self.backup.progress;
+        let mut file = writer.begin_file(source, old, progress).await?;
+        if !self.backup.options.reread {
+            writer
+                .resume_file(&mut file, (&self.journal, name), |it, offset| it.file.seek_to(offset), progress)
+                .await?;
+        }
+        loop {
+            if let Some(taken) = writer.go_on(&mut file, progress).await? {
+                return Ok(taken);
+            }
+            self.checkpoint(writer, work).await?;
+            file.chunks.save(&self.journal, name);
+        }
     }
 
     async fn store_stream(

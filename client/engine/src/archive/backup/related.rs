@@ -43,7 +43,12 @@ impl Related {
                 !is_alike(other) && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        Self(related.take(MOST).map(|other| (other.files.clone(), session.reader(&state.at(other)))).collect())
+        Self(
+            related
+                .take(MOST)
+                .map(|other| (other.files.clone(), session.reader(&state.at(other)).with_catalog()))
+                .collect(),
+        )
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {

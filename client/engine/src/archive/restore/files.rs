@@ -7,12 +7,13 @@ use std::{fs, io};
 
 use bytes::Bytes;
 
+use super::finished::Finished;
 use super::sparse::SparseWriter;
 use super::{RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, at};
 use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
-use crate::archive::temporary;
+use crate::archive::temporary::{self, Leftovers, TempFile};
 use crate::os::files::{MAKES_SPECIAL, make_link, make_special, replace};
 use crate::os::metadata::lstat;
 use crate::os::simulated;
@@ -22,7 +23,7 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
 /// Files up to this many bytes are fetched in one stream with others.
-const SMALL: u64 = 16 << 20;
+pub(super) const SMALL: u64 = 16 << 20;
 
 /// Most partial files kept for a retry.
 const PARTIAL_LIMIT: usize = 16;
@@ -38,10 +39,18 @@ pub(super) struct Files<'a> {
     partial: HashMap<PathBuf, fs::File>,
     /// Bytes reported as progress that ended up in no finished file.
     overcounted: u64,
+    leftovers: Leftovers,
+    /// `None` in a dry run, and for a small file alone.
+    pub(super) finished: Option<Finished>,
 }
 
 impl<'a> Files<'a> {
-    pub(super) fn new(reader: &'a Reader, reporter: &'a dyn Reporter, options: RestoreOptions) -> Self {
+    pub(super) fn new(
+        reader: &'a Reader,
+        reporter: &'a dyn Reporter,
+        options: RestoreOptions,
+        finished: Option<Finished>,
+    ) -> Self {
         Self {
             reader,
             reporter,
@@ -50,6 +59,8 @@ impl<'a> Files<'a> {
             linked: HashMap::new(),
             partial: HashMap::new(),
             overcounted: 0,
+            leftovers: Leftovers::default(),
+            finished,
         }
     }
 
@@ -87,7 +98,16 @@ impl<'a> Files<'a> {
         }
         self.stats.files += 1;
         self.stats.bytes += entry.size;
+        self.note(entry, place);
         Ok(())
+    }
+
+    fn note(&mut self, entry: &Entry, place: &Path) {
+        self.finished.iter_mut().for_each(|finished| finished.add(entry, place));
+    }
+
+    fn was_finished(&self, entry: &Entry, place: &Path) -> bool {
+        self.finished.as_ref().is_some_and(|finished| finished.has(entry, place))
     }
 
     /// Creates anything but a folder.
@@ -177,7 +197,10 @@ impl<'a> Files<'a> {
 
     async fn file(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
         if same {
-            self.set_metadata(place, &entry);
+            if !self.was_finished(&entry, place) {
+                self.set_metadata(place, &entry);
+                self.note(&entry, place);
+            }
             self.stats.same += 1;
             self.advance(entry.size);
         } else {
@@ -206,7 +229,7 @@ impl<'a> Files<'a> {
     /// Whether `place` already holds this entry, apart from metadata.
     async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         match entry.kind {
-            Kind::File => self.is_there(entry, place).await,
+            Kind::File => Ok(self.was_finished(entry, place) || self.is_there(entry, place).await?),
             Kind::Symlink => {
                 let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
                 Ok(fs::read_link(place).is_ok_and(|there| *names::slashed(&there) == target))
@@ -216,21 +239,39 @@ impl<'a> Files<'a> {
         }
     }
 
+    /// Opens the temporary file, which may have a start already, and a local file that may have more of the chunks.
+    fn begin(&mut self, entry: &Entry, place: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
+        if entry.size <= SMALL {
+            return Ok((SparseWriter::new(entry, place)?, None));
+        }
+        let (partial, left) = (self.partial.remove(place), self.leftovers.of(place));
+        if let Some((left, finished)) = left.as_ref().zip(self.finished.as_mut())
+            && let Some(start) = finished.start_in(entry, left)
+            && let Ok(temporary) = TempFile::adopt(left, place)
+        {
+            finished.save_start(entry, (&temporary.path, &temporary.file), start)?;
+            self.advance(start);
+            return Ok((SparseWriter::after(entry, temporary, start), temporary::older(place)));
+        }
+        let older = partial.or_else(|| temporary::older(left.as_deref().unwrap_or(place)));
+        Ok((SparseWriter::new(entry, place)?, older))
+    }
+
     async fn write(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
-        let older =
-            if entry.size > SMALL { self.partial.remove(place).or_else(|| temporary::older(place)) } else { None };
-        let mut writer = SparseWriter::new(entry, place).map_err(at(place))?;
-        let reader = self.reader.open(entry.clone());
-        let mut stream = match older {
-            Some(older) => reader.stream_over(older),
-            None => reader.stream(0..u64::MAX),
-        };
+        let (mut writer, older) = self.begin(entry, place).map_err(at(place))?;
+        let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
         loop {
             match stream.next().await {
                 None => return self.finish(writer, entry, place),
                 Some(Ok(bytes)) => {
                     simulated::block_in_place(|| writer.write(&bytes)).map_err(at(place))?;
                     self.advance(bytes.len() as u64);
+                    if let Some(finished) = self.finished.as_mut().filter(|it| writer.position() > SMALL && it.is_due())
+                    {
+                        let (position, temporary) = (writer.position(), &mut writer.temporary);
+                        finished.save_start(entry, (&temporary.path, &temporary.file), position).map_err(at(place))?;
+                        temporary.is_kept = true;
+                    }
                 }
                 Some(Err(error)) => {
                     self.overcounted += writer.position();

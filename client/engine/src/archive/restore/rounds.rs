@@ -11,6 +11,7 @@ use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
 use super::files::Files;
+use super::finished::Finished;
 use super::places::{Change, Places};
 use super::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, RestoreError, wants_nodes};
@@ -89,16 +90,17 @@ pub(super) struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    /// The key `top` maps to `target`.
-    pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path) -> Self {
+    /// The key `top` maps to `target`. A restore that `is_long` keeps a journal.
+    pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path, is_long: bool) -> Self {
         let Restore { session, reader, home, options, reporter } = restore;
+        let finished = (is_long && !options.dry_run).then(|| Finished::of(session, target, options));
         Self {
             session,
             reader,
             reporter,
             options,
             places: Places::new(top, target, home.path(), options),
-            files: Files::new(reader, reporter, options),
+            files: Files::new(reader, reporter, options, finished),
             small: VecDeque::new(),
             small_bytes: 0,
             stream: None,
@@ -111,7 +113,7 @@ impl<'a> Rounds<'a> {
     /// Restores one file or link at exactly `place`.
     pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
         match self.files.make(entry, place).await {
-            Ok(()) => Ok(self.files.stats),
+            Ok(()) => Ok(self.end()),
             Err(error) => Err(self.error(Some(key), error)),
         }
     }
@@ -126,8 +128,13 @@ impl<'a> Rounds<'a> {
         match (self.boxed(named, wanted).await, self.failure.take()) {
             (Err(error), _) => Err(self.error(None, error)),
             (Ok(()), Some((key, error))) => Err(self.error(Some(key), error)),
-            (Ok(()), None) => Ok(self.files.stats),
+            (Ok(()), None) => Ok(self.end()),
         }
+    }
+
+    fn end(self) -> RestoreStats {
+        self.files.finished.filter(|_| self.files.stats.left_out == 0).inspect(Finished::end);
+        self.files.stats
     }
 
     fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
@@ -227,6 +234,8 @@ impl<'a> Rounds<'a> {
     }
 
     async fn take(&mut self, key: Bytes, entry: Entry, wanted: Wanted) -> Result<(), FileError> {
+        // A long run of files that need no request must not keep a signal waiting.
+        tokio::task::consume_budget().await;
         if entry.kind == Kind::Dir {
             self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
         }

@@ -14,7 +14,7 @@ use crate::vault::entry::Entry;
 const HOLE: usize = 4096;
 
 pub(super) struct SparseWriter {
-    temporary: TempFile,
+    pub(super) temporary: TempFile,
     sparse: bool,
     /// Bytes received so far. `written` is the end of the last data that was not a hole.
     position: u64,
@@ -23,9 +23,14 @@ pub(super) struct SparseWriter {
 
 impl SparseWriter {
     pub(super) fn new(entry: &Entry, place: &Path) -> io::Result<Self> {
+        Ok(Self::after(entry, TempFile::new(place)?, 0))
+    }
+
+    /// Goes on in a file that has exactly the first bytes, up to `position`.
+    pub(super) fn after(entry: &Entry, temporary: TempFile, position: u64) -> Self {
         // Only a backup records that a file had no holes, and some files must have none.
         let sparse = Attributes::of(entry).is_ok_and(|had| had.sparse || had.owner.is_none());
-        Ok(Self { temporary: TempFile::new(place)?, sparse, position: 0, written: 0 })
+        Self { temporary, sparse, position, written: position }
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {

@@ -111,6 +111,27 @@ pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)
 }
 
+/// Makes sure that written files are on their disks.
+#[derive(Default)]
+pub(crate) struct Syncer {
+    /// The devices that were synced whole.
+    synced: Vec<u64>,
+}
+
+impl Syncer {
+    /// Syncs a file that was written before this syncer was made. Linux does that for its whole file system at once.
+    pub(crate) fn sync(&mut self, path: &Path, device: u64) -> io::Result<()> {
+        if self.synced.contains(&device) {
+            return Ok(());
+        }
+        let file = open_unfollowed(path)?;
+        #[cfg(target_os = "linux")]
+        return Ok(rustix::fs::syncfs(file).map(|()| self.synced.push(device))?);
+        #[cfg(not(target_os = "linux"))]
+        Ok(rustix::fs::fsync(file)?)
+    }
+}
+
 /// After this, closing the file leaves its time alone.
 pub(crate) fn end_writing(_: &File) {}
 

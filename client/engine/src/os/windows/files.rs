@@ -126,6 +126,17 @@ pub(crate) fn end_writing(file: &File) {
     let _ = file.set_modified(SystemTime::now());
 }
 
+/// Makes sure that written files are on their disks.
+#[derive(Default)]
+pub(crate) struct Syncer {}
+
+impl Syncer {
+    /// It fails for a read-only file.
+    pub(crate) fn sync(&mut self, path: &Path, _: u64) -> io::Result<()> {
+        File::options().write(true).open(path)?.sync_data()
+    }
+}
+
 pub(crate) fn list(folder: &Path) -> io::Result<fs::ReadDir> {
     verbatim(folder)?.read_dir()
 }

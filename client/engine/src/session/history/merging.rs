@@ -20,12 +20,11 @@ pub(in crate::session) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
 use super::ancestry;
 use crate::cluster::ReadError;
 use crate::session::error::is_loss;
-use crate::session::read::traversal::Traversal;
+use crate::session::read::traversal::all_trees;
 use crate::session::{Session, SessionError};
 use crate::vault::commit::{Commit, Parent, RootPointer};
 use crate::vault::keys::VaultKeys;
 use crate::vault::merge::{self, Base, Conflict, History, Side};
-use crate::vault::pointer::PendingPointer;
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
@@ -174,10 +173,13 @@ impl Session {
             if joined.is_base {
                 // The next commit must not reference deleted stripes.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
-                let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
-                let needed = Traversal::of(keys, commit.files, commit.snapshots).stripes(store, sealed).await?;
+                let reader = self.catalog_reader();
+                let mut needed = self.needed_by(&reader, all_trees(&commit.files, &commit.snapshots)).await;
+                if !needed.broken.is_empty() {
+                    return Err(needed.broken.swap_remove(0).why);
+                }
                 let sweep = self.sweep_of(newest).await?;
-                self.hold(needed.into_keys().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
+                self.hold(needed.footprint.stripes().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
             }
             joined.include(store, self, head).await
         };

@@ -1,4 +1,4 @@
-//! Keeps chunks and objects that were read on the local disk, encrypted, for this session and for others.
+//! Keeps chunks that were read on the local disk, encrypted, for this session and for others.
 //!
 //! The cache never fails a read: an absent, damaged or unreadable page is a miss. A read never waits for a write, and
 //! races a slow disk against the cluster.
@@ -21,13 +21,14 @@ use potluck_proto::transport::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-pub(in crate::session) use self::files::Route;
 use self::files::{Files, Item, Wait};
+pub(in crate::session) use self::files::{Route, mark_as_cache};
 use crate::vault::pages::Pages;
 use crate::vault::seal::PLAIN_LIMIT;
 
 /// The range that stands for a whole plaintext.
-pub(in crate::session) const WHOLE: Range<usize> = 0..PLAIN_LIMIT;
+#[cfg(test)]
+const WHOLE: Range<usize> = 0..PLAIN_LIMIT;
 
 /// Most bytes that wait to be written. Further plaintexts are not cached.
 const QUEUE_BYTES: u32 = 48 << 20;
@@ -54,9 +55,14 @@ const FIT_INTERVAL: Duration = Duration::from_secs(10);
 const BATCH: usize = 6 << 20;
 
 struct Queued {
-    plains: Vec<(Pages, Bytes)>,
-    route: Route,
+    write: Write,
     _share: OwnedSemaphorePermit,
+}
+
+enum Write {
+    Plains(Vec<(Pages, Bytes)>, Route),
+    /// To another cache on the same disk.
+    Other(Box<dyn FnOnce() + Send>),
 }
 
 pub(in crate::session) struct DiskCache {
@@ -84,20 +90,25 @@ impl DiskCache {
         for (pages, plain) in plains {
             let cost = plain.len() + QUEUE_COST;
             if bytes > 0 && bytes + cost > BATCH {
-                self.enqueue(take(&mut batch), take(&mut bytes), route);
+                self.enqueue(Write::Plains(take(&mut batch), route), take(&mut bytes));
             }
             batch.push((pages, plain));
             bytes += cost;
         }
         if bytes > 0 {
-            self.enqueue(batch, bytes, route);
+            self.enqueue(Write::Plains(batch, route), bytes);
         }
     }
 
-    fn enqueue(&self, plains: Vec<(Pages, Bytes)>, cost: usize, route: Route) {
+    /// Queues a write of about so many `bytes` to another cache on the same disk.
+    pub(in crate::session) fn keep_other(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+        self.enqueue(Write::Other(Box::new(write)), bytes + QUEUE_COST);
+    }
+
+    fn enqueue(&self, write: Write, cost: usize) {
         if let Ok(share) = self.room.clone().try_acquire_many_owned(cost as u32) {
             // The writer lives as long as the queue.
-            let _ = self.queue.send(Queued { plains, route, _share: share });
+            let _ = self.queue.send(Queued { write, _share: share });
         }
     }
 
@@ -135,15 +146,25 @@ impl DiskCache {
             Ok(Some(bytes)) => Ok(bytes),
             Ok(None) => fetch.await,
             Err(_) => {
-                let (files, stuck) = (self.files.clone(), self.stuck.clone());
-                let reading = self.readers.run(move || {
-                    let found = read(&files, &pages, &range, wait);
-                    stuck.store(false, Ordering::Relaxed);
-                    found
-                });
-                Box::pin(race(&self.stuck, async { reading.await.ok()?.ok()? }, fetch)).await
+                let files = self.files.clone();
+                self.find_or(move || read(&files, &pages, &range, wait).ok()?, fetch).await
             }
         }
+    }
+
+    /// Gives what `find` reads from this disk, or else the result of `fetch`.
+    pub(in crate::session) async fn find_or<E>(
+        &self,
+        find: impl FnOnce() -> Option<Bytes> + Send + 'static,
+        fetch: impl Future<Output = Result<Bytes, E>>,
+    ) -> Result<Bytes, E> {
+        let stuck = self.stuck.clone();
+        let reading = self.readers.run(move || {
+            let found = find();
+            stuck.store(false, Ordering::Relaxed);
+            found
+        });
+        Box::pin(race(&self.stuck, async { reading.await.ok()? }, fetch)).await
     }
 }
 
@@ -194,7 +215,11 @@ fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
     let (buffers, mut failing) = (Pool::for_disk(2 * BATCH), false);
     loop {
         let done = match queue.recv_timeout(FIT_INTERVAL) {
-            Ok(queued) => write_batch(files, &buffers, queued),
+            Ok(Queued { write: Write::Plains(plains, route), _share }) => write_batch(files, &buffers, plains, route),
+            Ok(Queued { write: Write::Other(write), _share }) => {
+                write();
+                continue;
+            }
             Err(RecvTimeoutError::Timeout) => files.fit().map(drop),
             Err(RecvTimeoutError::Disconnected) => return,
         };
@@ -205,16 +230,16 @@ fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
     }
 }
 
-fn write_batch(files: &Files, buffers: &Pool, queued: Queued) -> io::Result<()> {
-    let len: usize = queued.plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
-    let mut sealed = buffers.take(if queued.route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
+fn write_batch(files: &Files, buffers: &Pool, plains: Vec<(Pages, Bytes)>, route: Route) -> io::Result<()> {
+    let len: usize = plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
+    let mut sealed = buffers.take(if route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
     let (mut items, mut at) = (Vec::new(), 0);
-    for (pages, plain) in queued.plains {
+    for (pages, plain) in plains {
         items.push(Item { label: pages.label, len: plain.len() as u32, at });
         at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();
     }
     sealed[at..].fill(0);
-    files.add(&items, &sealed, queued.route)
+    files.add(&items, &sealed, route)
 }
 
 #[cfg(test)]

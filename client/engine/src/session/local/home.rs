@@ -13,7 +13,7 @@ use potluck_proto::cert::{DeviceCert, VaultCert};
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
-use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::id::{ClusterId, DeviceId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
@@ -22,6 +22,7 @@ use potluck_proto::wire;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use super::catalog::chunks::Owner;
 use crate::os::{FileAt, FileMetadata};
 use crate::vault::sheet::SheetNode;
 
@@ -52,6 +53,13 @@ const SEEN_LOCK: &str = "seen.lock";
 const SWEEP_LOCK: &str = "sweep.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
+const NIGHTLY: &str = "nightly";
+
+/// The folder of the catalog.
+pub(crate) const CATALOG: &str = "catalog";
+
+/// Begins the file [`CHUNKS`]. Up to version 0.3, that file was the chunk index itself.
+const GENERATION: &[u8; 8] = b"potgener";
 
 /// The folder of the changes that mounts have not uploaded yet.
 pub const STAGING: &str = "staging";
@@ -345,7 +353,7 @@ pub struct VaultFolder {
 /// Most concurrent writers per vault on this machine. Each acts like a separate device.
 pub(in crate::session) const SEATS: usize = 8;
 
-/// A writer's exclusive slot, with its own counter and chunk index.
+/// A writer's exclusive slot, with its own counter.
 #[derive(Debug)]
 pub(in crate::session) struct Seat {
     folder: VaultFolder,
@@ -378,12 +386,7 @@ impl Seat {
         }
     }
 
-    /// The path of the chunk index, which is a cache.
-    pub(in crate::session) fn chunks(&self) -> PathBuf {
-        self.folder.path.join(of_seat(CHUNKS, self.number))
-    }
-
-    /// Removes the chunk indexes of all seats. A writer that has one open keeps using it.
+    /// See [`VaultFolder::forget_chunks`].
     pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
         self.folder.forget_chunks()
     }
@@ -500,7 +503,7 @@ impl VaultFolder {
     /// The home of the device that makes this vault's nightly backups.
     #[must_use]
     pub fn nightly_home(&self) -> Home {
-        Home(self.path.join("nightly"))
+        Home(self.path.join(NIGHTLY))
     }
 
     /// The profile of those backups.
@@ -597,7 +600,39 @@ impl VaultFolder {
         checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
     }
 
-    /// Deletes the chunk indexes of all seats.
+    /// The owner's folder, if this is the folder of its nightly device.
+    fn owners(&self) -> Option<&Path> {
+        let above = self.path.parent().filter(|home| home.ends_with(NIGHTLY))?.parent()?;
+        is_vault_folder(|file| above.join(file).is_file()).then_some(above)
+    }
+
+    /// The folder of the catalog. A nightly device shares its owner's.
+    pub(in crate::session) fn catalog(&self) -> PathBuf {
+        self.owners().unwrap_or(&self.path).join(CATALOG)
+    }
+
+    /// Names this device's chunk index. If it has none yet, `draw` gives the random bytes for one.
+    pub(in crate::session) fn index_owner(
+        &self,
+        device: DeviceId,
+        draw: impl FnOnce() -> [u8; 32],
+    ) -> Result<Owner, HomeError> {
+        let _turn = self.seen_turn()?;
+        let (path, mut kept) = (self.path.join(CHUNKS), [[0; 8]; 5]);
+        let read = File::open(&path).and_then(|file| file.read_exact_at(kept.as_flattened_mut(), 0));
+        let mut generation = [0; 32];
+        if read.is_ok() && kept[0] == *GENERATION {
+            generation.copy_from_slice(kept[1..].as_flattened());
+        } else {
+            self.forget_chunks()?;
+            generation = draw();
+            self.replace(CHUNKS, &[&GENERATION[..], &generation].concat())?;
+        }
+        Ok(Owner { device, is_nightly: self.owners().is_some(), generation })
+    }
+
+    /// Makes this device's chunk index unreadable, and deletes those of older versions. A writer that has the index
+    /// open keeps using it.
     pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
         for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
             match fs::remove_file(&path) {

@@ -3,9 +3,11 @@
 //! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
 //! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
 
+mod cataloged;
 mod neighbours;
 mod slots;
 
+use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -18,6 +20,7 @@ use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::transport::Executor;
 use tokio::time::Instant;
 
+pub(in crate::session) use self::cataloged::Source;
 use self::neighbours::Neighbours;
 pub(super) use self::slots::Slot;
 use self::slots::Slots;
@@ -25,7 +28,8 @@ use super::holes::{ZEROS, ZerosId};
 use crate::cluster::{Cluster, Proof, ReadError, StripeBytes};
 use crate::lru::Lru;
 use crate::session::SessionError;
-use crate::session::local::disk_cache::{DiskCache, Route, WHOLE};
+use crate::session::local::catalog::Catalog;
+use crate::session::local::disk_cache::{DiskCache, Route};
 use crate::session::outage::{Outage, Until};
 use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
@@ -50,6 +54,9 @@ const HOPELESS: Duration = Duration::from_secs(3);
 /// Most unreadable stripes remembered.
 const HOPELESS_STRIPES: usize = 1024;
 
+/// Most stripes remembered whose objects the catalog could not take.
+const OVERFLOWED: usize = 4096;
+
 /// A plaintext, with the chunk id that it was verified against.
 type Plaintext = (Bytes, Option<ChunkId>);
 
@@ -67,6 +74,11 @@ pub(in crate::session) struct Fetcher {
     hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
     node_cache: NodeCache,
     outage: Arc<Outage>,
+    catalog: Arc<Catalog>,
+    /// The stripes for which the catalog does not answer.
+    doubted: potluck_proto::sync::Mutex<HashSet<StripeId>>,
+    /// The last stripes whose objects the catalog could not take, so that they are in memory instead.
+    overflowed: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
 }
 
 /// A pool of idle openers. Each thread needs its own.
@@ -92,7 +104,13 @@ impl Openers {
 }
 
 impl Fetcher {
-    pub(in crate::session) fn new(cluster: Cluster, executor: Executor, keys: VaultKeys, outage: Arc<Outage>) -> Self {
+    pub(in crate::session) fn new(
+        cluster: Cluster,
+        executor: Executor,
+        keys: VaultKeys,
+        outage: Arc<Outage>,
+        catalog: Catalog,
+    ) -> Self {
         let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()) });
         let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
         Self {
@@ -107,6 +125,9 @@ impl Fetcher {
             hopeless,
             node_cache: NodeCache::default(),
             outage,
+            catalog: Arc::new(catalog),
+            doubted: Default::default(),
+            overflowed: potluck_proto::sync::Mutex::new(Lru::new(OVERFLOWED)),
         }
     }
 
@@ -177,26 +198,37 @@ impl Fetcher {
         Ok(plain)
     }
 
-    /// An object from the disk cache or from the cluster.
+    /// An object from the cluster. With a cache on disk, the catalog is tried first.
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
+        let (at, disk) = (*pointer, self.disk.get());
         let fetch = Box::pin(async move {
-            let stored = self.read(pointer.stripe, pointer.range(), Proof::Now).await.map_err(SessionError::from)?;
-            self.open(pointer.hash, stored.join()).await
+            let stored = self.read(at.stripe, at.range(), Proof::Now).await.map_err(SessionError::from)?.join();
+            let plain = self.open(at.hash, stored.clone()).await?;
+            if let Some(disk) = disk {
+                // A copy, so that the queue does not pin a whole block.
+                let (catalog, objects) = (self.catalog.clone(), [(at, Bytes::copy_from_slice(&stored))]);
+                disk.keep_other(stored.len(), move || _ = catalog.keep_objects(&objects));
+            }
+            Ok(plain)
         });
-        let Some(disk) = self.disk.get() else { return fetch };
-        let pages = Pages::of_object(&self.openers.keys, &pointer.hash);
-        Box::pin(disk.read_or(pages.clone(), WHOLE, async {
-            fetch.await.inspect(|plain| disk.keep([(pages, plain.clone())], Route::Buffered))
-        }))
+        let Some(disk) = disk.filter(|_| !self.doubts(&at.stripe)) else { return fetch };
+        let (catalog, openers) = (self.catalog.clone(), self.openers.clone());
+        let find = move || catalog.object(&at).and_then(|stored| openers.with(|it| it.open(&at.hash, &stored)).ok());
+        Box::pin(disk.find_or(find, fetch))
+    }
+
+    fn hopeless(&self) -> MutexGuard<'_, Lru<StripeId, (ReadError, Instant)>> {
+        self.hopeless.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Why a stripe has just failed, if it has.
+    fn failure_of(&self, stripe: &StripeId) -> Option<ReadError> {
+        self.hopeless().get(stripe).filter(|(_, since)| since.elapsed() < HOPELESS).map(|(why, _)| why.clone())
     }
 
     /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
     async fn read(&self, stripe: StripeId, range: Range<u64>, proof: Proof) -> Result<StripeBytes, ReadError> {
-        let hopeless = || self.hopeless.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = hopeless().get(&stripe).map(|known| known.clone());
-        if let Some((why, since)) = known
-            && since.elapsed() < HOPELESS
-        {
+        if let Some(why) = self.failure_of(&stripe) {
             return Err(why);
         }
         if let Some(neighbours) = self.neighbours.get()
@@ -209,7 +241,7 @@ impl Fetcher {
             match self.cluster.read_pieces(stripe, range.clone(), proof).await {
                 Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
                     if !self.outage.has_passed(&mut until).await {
-                        hopeless().insert(stripe, (why.clone(), Instant::now()), 1);
+                        self.hopeless().insert(stripe, (why.clone(), Instant::now()), 1);
                         return Err(why);
                     }
                 }

@@ -82,7 +82,12 @@ impl FileReader {
     /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
     #[must_use]
     pub fn stream_over(&self, older: File) -> FileStream {
-        FileStream { older: Some((Arc::new(older), 0)), ..self.stream(0..u64::MAX) }
+        self.stream_from(0, Some(older))
+    }
+
+    /// The same from an offset on, with or without a local version.
+    pub(crate) fn stream_from(&self, offset: u64, older: Option<File>) -> FileStream {
+        FileStream { older: older.map(|file| (Arc::new(file), offset)), ..self.stream(offset..u64::MAX) }
     }
 }
 

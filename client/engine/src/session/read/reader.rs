@@ -10,6 +10,7 @@ use potluck_proto::id::{ChunkId, Digest};
 
 pub use self::finding::{Found, Salvage};
 use super::Shared;
+use super::fetch::Source;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
@@ -23,17 +24,33 @@ pub struct Reader {
     pub(super) shared: Arc<Shared>,
     pub(crate) root: Root,
     overlay: Arc<HashMap<Digest, Bytes>>,
+    pub(in crate::session) source: Source,
 }
 
 pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
-    Reader { shared: session.inner.readers.clone(), root: state.root.clone(), overlay: state.overlay.clone() }
+    let (shared, root, overlay) = (session.inner.readers.clone(), state.root.clone(), state.overlay.clone());
+    Reader { shared, root, overlay, source: Source::Cluster }
+}
+
+impl Session {
+    /// A reader [with the catalog](Reader::with_catalog) for any stored trees. It has no files of its own.
+    pub(in crate::session) fn catalog_reader(&self) -> Reader {
+        Reader { shared: self.inner.readers.clone(), root: None, overlay: Arc::default(), source: Source::Catalog }
+    }
 }
 
 impl NodeStore for Reader {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         match self.overlay.get(&pointer.hash) {
             Some(bytes) => Ok(bytes.clone()),
-            None => self.shared.fetcher.object(&pointer.sealed()?).await,
+            None => self.shared.fetcher.object_from(&self.source, &pointer.sealed()?).await,
+        }
+    }
+
+    async fn prefetch(&self, pointers: &[PendingPointer]) {
+        if !matches!(self.source, Source::Cluster) {
+            let stored = pointers.iter().filter_map(|pointer| pointer.sealed().ok()).collect();
+            self.shared.fetcher.prefetch(&self.source, stored).await;
         }
     }
 
@@ -49,6 +66,16 @@ impl NodeStore for Reader {
 impl Reader {
     pub(crate) fn keys(&self) -> &VaultKeys {
         &self.shared.keys
+    }
+
+    /// The same state for a job that reads much of its trees. It fetches them in batches, and only once.
+    pub(crate) fn with_catalog(self) -> Self {
+        Self { source: Source::Catalog, ..self }
+    }
+
+    /// Bytes of the files whose keys begin with `prefix`. It reads only the nodes at the ends of that range.
+    pub(crate) async fn size_below(&self, prefix: &[u8]) -> Result<u64, SessionError> {
+        Ok(tree::size_below(self, &self.shared.keys, &self.root, prefix).await?)
     }
 
     /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.

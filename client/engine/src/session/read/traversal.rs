@@ -1,21 +1,29 @@
-//! Visits every reachable tree node, chunk list and chunk once, however many trees and snapshots share it. Unreadable
-//! parts are reported and skipped.
+//! Visits every reachable tree node and chunk list once, however many trees and snapshots share it, and the chunks in
+//! them. A chunk comes once for each leaf or list that has it. Unreadable parts are reported and skipped.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use potluck_proto::id::{ChunkId, StripeId};
+use potluck_proto::id::ChunkId;
 
 use crate::session::error::{SessionError, is_loss};
 use crate::vault::content::References;
 use crate::vault::entry::{ChunkRef, Content, Kind};
 use crate::vault::keys::VaultKeys;
-use crate::vault::pointer::{PendingPointer, StripeRef};
+use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Part, Root, Subtree, Walk};
 use crate::vault::{NodeStore, unreadable};
+
+/// Some trees, each with its name. The snapshots in them count too.
+pub(in crate::session) type Trees = Vec<(Whose, Root)>;
+
+/// The present files, the list of snapshots, and every snapshot's files.
+pub(in crate::session) fn all_trees(files: &Root, snapshots: &Root) -> Trees {
+    vec![(Whose::Files, files.clone()), (Whose::Snapshots, snapshots.clone())]
+}
 
 /// Digits of a snapshot's id that are shown.
 const DIGITS: usize = 8;
@@ -85,7 +93,7 @@ impl Broken {
     }
 }
 
-/// An item reached for the first time.
+/// An item that a traversal has reached.
 pub(in crate::session) enum Visit {
     /// A node of a tree, or a list of chunks.
     Object(PendingPointer),
@@ -98,18 +106,17 @@ pub(in crate::session) enum Visit {
 }
 
 impl Visit {
-    /// Where it lies, if it is stored by itself.
-    pub(in crate::session) fn pointer(&self) -> Option<PendingPointer> {
+    /// Where it lies, if it is an object or a chunk in a finished stripe.
+    pub(in crate::session) fn place(&self) -> Option<Pointer> {
         match self {
-            Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => Some(*pointer),
-            Self::Entry => None,
-            Self::Wrong(part) => part.object,
+            Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => pointer.sealed().ok(),
+            Self::Entry | Self::Wrong(_) => None,
         }
     }
 }
 
 /// The fingerprint of a reference to a tree node.
-fn mark_node(node: &Subtree) -> u128 {
+pub(in crate::session) fn mark_node(node: &Subtree) -> u128 {
     mark(0x80 | node.height, &node.id, 0, &node.pointer)
 }
 
@@ -144,13 +151,42 @@ pub(in crate::session) struct Traversal<'k> {
     file: Option<(Bytes, References, Option<PendingPointer>)>,
     last: Bytes,
     met: HashSet<u128>,
+    skips: Skips<'k>,
+    /// The parts that were set aside, if it is to stay above them.
+    parts: Option<Vec<(Whose, Subtree)>>,
 }
+
+type Skips<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
 
 impl<'k> Traversal<'k> {
     /// Covers the current files, the snapshot list and every snapshot's files.
     pub(in crate::session) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
-        let (walk, roots) = (Walk::new(keys, &None), vec![(Whose::Files, files), (Whose::Snapshots, snapshots)]);
-        Self { keys, roots, walk, whose: Whose::Files, file: None, last: Bytes::new(), met: HashSet::new() }
+        Self::over(keys, all_trees(&files, &snapshots))
+    }
+
+    /// Covers these trees, the last one first.
+    pub(in crate::session) fn over(keys: &'k VaultKeys, roots: Trees) -> Self {
+        let (walk, (file, last, met, parts)) = (Walk::new(keys, &None), Default::default());
+        Self { keys, roots, walk, whose: Whose::Files, file, last, met, skips: Box::new(|_| false), parts }
+    }
+
+    /// Leaves out the subtrees with these fingerprints.
+    pub(in crate::session) fn without(self, met: HashSet<u128>) -> Self {
+        Self { met, ..self }
+    }
+
+    /// Leaves out the tree nodes and chunk lists that it `skips`, with all that is below them.
+    pub(in crate::session) fn skipping(self, skips: impl Fn(&PendingPointer) -> bool + Send + Sync + 'k) -> Self {
+        Self { skips: Box::new(skips), ..self }
+    }
+
+    /// Sets the [parts](super::survey) of file trees aside for [`Traversal::into_parts`].
+    pub(in crate::session) fn above_parts(self) -> Self {
+        Self { parts: Some(Vec::new()), ..self }
+    }
+
+    pub(in crate::session) fn into_parts(self) -> Vec<(Whose, Subtree)> {
+        self.parts.unwrap_or_default()
     }
 
     pub(in crate::session) fn add(&mut self, snapshot: &Snapshot) {
@@ -163,10 +199,12 @@ impl<'k> Traversal<'k> {
     }
 
     pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
-        let met = &mut self.met;
+        let (met, skips) = (&mut self.met, &self.skips);
         loop {
             if let Some((key, references, list)) = &mut self.file {
-                match references.next_new(store, self.keys, |item, depth| !met.insert(mark_chunk(item, depth))).await {
+                let known =
+                    |it: &ChunkRef, depth| depth > 0 && (!met.insert(mark_chunk(it, depth)) || skips(&it.pointer));
+                match references.next_new(store, self.keys, known).await {
                     Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
                     Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
                     Ok(None) => self.file = None,
@@ -183,7 +221,13 @@ impl<'k> Traversal<'k> {
                 }
                 continue;
             }
-            match self.walk.next_new(store, |node| !met.insert(mark_node(node))).await {
+            let known = |node: &Subtree| {
+                let is_known = !met.insert(mark_node(node)) || skips(&node.pointer);
+                let is_part = !is_known && node.height <= 1 && self.whose != Whose::Snapshots;
+                let aside = self.parts.as_mut().filter(|_| is_part);
+                is_known || aside.map(|parts| parts.push((self.whose.clone(), node.clone()))).is_some()
+            };
+            match self.walk.next_new(store, known).await {
                 Ok(Some(Part::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
                 Ok(Some(Part::Entry(key, entry))) if entry.kind == Kind::Snapshot => match Snapshot::of(&entry) {
                     Ok(snapshot) => {
@@ -216,40 +260,6 @@ impl<'k> Traversal<'k> {
                 }
             }
         }
-    }
-
-    /// Counts the live bytes per stripe. `stripe` maps a pointer to its stripe, if it has one. Fails on any unreadable
-    /// part, because the count would miss everything below it.
-    pub(in crate::session) async fn stripes<S: NodeStore>(
-        self,
-        store: &S,
-        stripe: impl Fn(&PendingPointer) -> Result<Option<StripeId>, SessionError>,
-    ) -> Result<BTreeMap<StripeId, u64>, SessionError> {
-        self.stripes_but(store, stripe, |broken| Err(broken.why)).await
-    }
-
-    /// Like [`Self::stripes`], but `broken` decides whether an unreadable part is fatal.
-    pub(in crate::session) async fn stripes_but<S: NodeStore>(
-        mut self,
-        store: &S,
-        stripe: impl Fn(&PendingPointer) -> Result<Option<StripeId>, SessionError>,
-        mut broken: impl FnMut(Broken) -> Result<(), SessionError>,
-    ) -> Result<BTreeMap<StripeId, u64>, SessionError> {
-        let mut needed: BTreeMap<StripeId, u64> = BTreeMap::new();
-        while let Some(met) = self.next(store).await {
-            let pointer = match met {
-                Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => pointer,
-                Visit::Entry => continue,
-                Visit::Wrong(part) => {
-                    broken(part)?;
-                    continue;
-                }
-            };
-            if let Some(stripe) = stripe(&pointer)? {
-                *needed.entry(stripe).or_default() += u64::from(pointer.len);
-            }
-        }
-        Ok(needed)
     }
 }
 

@@ -30,7 +30,10 @@ impl Setup {
 
     async fn restart(&mut self) {
         self.device.inner.fetcher.settle().await;
-        (self.device, self._home) = Self::device(&self.world, 9).await;
+        let (device, home) = Self::device(&self.world, 9).await;
+        // Only the caches go along.
+        let _ = std::fs::rename(self.device.folder().catalog(), device.folder().catalog());
+        (self.device, self._home) = (device, home);
     }
 
     async fn file(&self) -> FileReader {

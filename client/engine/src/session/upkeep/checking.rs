@@ -1,22 +1,29 @@
 //! Checks a vault: its trees must lead to all files, and nodes must prove that they hold the shards. On request, file
 //! contents are read and verified too.
+//!
+//! A check fetches the trees from the cluster even if the catalog has them. Its journal names all that was found sound,
+//! so nothing is read twice, not even after an interruption.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_proto::id::StripeId;
+use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 
 use crate::cluster::ReadError;
-use crate::session::read::traversal::{Traversal, Visit};
-use crate::session::{Broken, Losses, Progress, Session, SessionError, State};
-use crate::vault::pointer::StripeRef;
+use crate::cluster::missing::ASKED_AT_ONCE;
+use crate::session::read::fetch::Source;
+use crate::session::read::footprint::Footprint;
+use crate::session::read::portion::Portion;
+use crate::session::read::survey::Survey;
+use crate::session::read::traversal::{Traversal, Visit, all_trees, mark_chunk};
+use crate::session::{Broken, Journal, Losses, Progress, Reader, Session, SessionError, State};
 
 /// Most concurrent chunk reads.
 const READS: usize = 16;
-
-/// Stripes per batch of proofs.
-const STRIPES: usize = 256;
 
 /// The result of a check.
 #[derive(Debug, Default)]
@@ -60,117 +67,199 @@ impl Lacking {
     }
 }
 
-/// The share of stripes to read, as a range of hashes of their ids.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Portion {
-    seed: u64,
-    from: f64,
-    to: f64,
-}
-
-impl Portion {
-    /// Everything.
-    #[must_use]
-    pub fn all() -> Self {
-        Self::random(1.0, 0)
-    }
-
-    /// A share of this size (0 to 1). Each seed selects different stripes.
-    #[must_use]
-    pub fn random(share: f64, seed: u64) -> Self {
-        Self { seed, from: 0.0, to: share }
-    }
-
-    /// One of `of` equal parts, counted from 1. Together the parts cover every stripe.
-    #[must_use]
-    pub fn nth(number: u64, of: u64) -> Self {
-        let part = |number: u64| number as f64 / of as f64;
-        Self { seed: 0, from: part(number - 1), to: part(number) }
-    }
-
-    /// Whether a stripe is among them.
-    #[must_use]
-    pub fn has(&self, stripe: &StripeId) -> bool {
-        let hash = blake3::Hasher::new().update(&self.seed.to_le_bytes()).update(stripe.as_bytes()).finalize();
-        // Read four bytes as a fraction, which is always below 1.
-        let place = hash.as_bytes()[..4].iter().rev().fold(0.0, |place, byte| (place + f64::from(*byte)) / 256.0);
-        (self.from..self.to).contains(&place)
-    }
-}
-
 pub(in crate::session) async fn check(
     session: &Session,
     state: &State,
     read: Option<Portion>,
     progress: &Progress,
 ) -> Result<Checked, SessionError> {
-    let (mut checked, mut stripes, mut reads) = (Checked::default(), BTreeSet::new(), FuturesUnordered::new());
-    let reader = session.reader(state);
-    let mut traversal = Traversal::of(&session.inner.keys, state.root.clone(), state.snapshots.clone());
-    loop {
-        let met = {
-            let mut next = std::pin::pin!(traversal.next(&reader));
-            loop {
-                // Keep polling the reads: they hold budget that the traversal may need.
-                tokio::select! {
-                    biased;
-                    Some(done) = reads.next() => note(done, &mut checked, progress),
-                    met = &mut next => break met,
+    let Portion { seed, from, to } = read.unwrap_or(Portion::random(0.0, 0));
+    let journal = Arc::new(session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
+    // An interrupted check of a random portion goes on with the same.
+    let name = journal.name(&[b"seed"]);
+    let seed = journal.number(name).unwrap_or(seed);
+    journal.set(name, &seed.to_le_bytes());
+    let mut reader = session.reader(state);
+    reader.source = Source::Again(Arc::new((Portion::all(), journal.clone())));
+    let (read, trees) = (read.map(|portion| Portion { seed, ..portion }), all_trees(&state.root, &state.snapshots));
+    let Survey { footprint, .. } = reader.survey(trees.clone()).await;
+    let check = Check { session, state, journal: &journal, read, proved: Portion::all(), progress };
+    check.run(&reader, Traversal::over(reader.keys(), trees), footprint).await
+}
+
+impl Session {
+    /// Like [`Session::check`], but reads and proves only the stripes of this portion.
+    pub(crate) async fn sample(
+        &self,
+        state: &State,
+        portion: Portion,
+        progress: &Progress,
+    ) -> Result<Checked, SessionError> {
+        let (journal, trees) = (Arc::new(self.journal(&[b"sample"])), all_trees(&state.root, &state.snapshots));
+        // It is short, and is to read anew what was sound last time.
+        journal.end();
+        // This tells the catalog which trees the nodes have lost.
+        drop(self.needed(state).await);
+        let mut reader = self.reader(state).with_catalog();
+        let Survey { footprint, others, .. } = reader.survey_for(trees.clone(), &|stripe| portion.has(stripe)).await;
+        reader.source = Source::Again(Arc::new((portion, journal.clone())));
+        let check = Check { session: self, state, journal: &journal, read: Some(portion), proved: portion, progress };
+        check.run(&reader, Traversal::over(reader.keys(), trees).without(others), footprint).await
+    }
+}
+
+/// One run of a check.
+struct Check<'a> {
+    session: &'a Session,
+    state: &'a State,
+    journal: &'a Journal,
+    read: Option<Portion>,
+    proved: Portion,
+    progress: &'a Progress,
+}
+
+/// A chunk's fingerprint, its bytes in the file and in its stripe, and why it could not be read.
+type Read = (u128, u64, u32, Option<Broken>);
+
+impl<'a> Check<'a> {
+    fn run(
+        self,
+        reader: &'a Reader,
+        traversal: Traversal<'a>,
+        footprint: Footprint,
+    ) -> BoxFuture<'a, Result<Checked, SessionError>> {
+        Box::pin(async move {
+            let Self { session, state, .. } = self;
+            // The progress is that of the reading, if there is any, and else that of the proofs.
+            let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.has(stripe)));
+            self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
+            let mut checked = Checked::default();
+            let stripes = self.walk(reader, traversal, &mut checked).await;
+            checked.losses = session.losses(state, &checked.wrong).await?;
+            let silent = self.prove(stripes, &footprint, &mut checked).await;
+            session.report_lacking(state, &checked.lacking).await;
+            checked.away = session.with_those_called_lost(silent).len();
+            session.name_unreadable(state, self.read, &mut checked).await;
+            self.journal.end();
+            Ok(checked)
+        })
+    }
+
+    /// Walks the trees and reads their chunks. Returns the stripes to prove.
+    async fn walk(&self, reader: &Reader, mut traversal: Traversal<'_>, checked: &mut Checked) -> BTreeSet<StripeId> {
+        let (mut stripes, mut reads) = (BTreeSet::new(), FuturesUnordered::new());
+        let [read, stored] = [&b"read"[..], b"stored"].map(|it| self.journal.number(self.journal.name(&[it])));
+        checked.read = read.unwrap_or(0);
+        Progress::add(&self.progress.bytes_read, stored.unwrap_or(0));
+        // The chunks that are being read, or have failed.
+        let mut open = HashSet::new();
+        loop {
+            let met = {
+                let mut next = std::pin::pin!(traversal.next(reader));
+                loop {
+                    // Keep polling the reads: they hold budget that the traversal may need.
+                    tokio::select! {
+                        biased;
+                        Some(done) = reads.next() => self.note(done, &mut open, checked),
+                        met = &mut next => break met,
+                    }
+                }
+            };
+            let Some(met) = met else { break };
+            // Objects merged in memory are not in any stripe yet.
+            let stripe = met.place().map(|at| at.stripe);
+            stripes.extend(stripe.filter(|stripe| !stripes.contains(stripe) && self.proved.has(stripe)));
+            let (near, chunk) = match met {
+                Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.has(&stripe)) => {
+                    (near, chunk)
+                }
+                Visit::Entry => {
+                    checked.entries += 1;
+                    Progress::add(&self.progress.files, 1);
+                    continue;
+                }
+                Visit::Wrong(part) => {
+                    checked.wrong.push(part);
+                    continue;
+                }
+                Visit::Chunk(..) | Visit::Object(_) => continue,
+            };
+            let (mark, whose) = (mark_chunk(&chunk, 0), traversal.whose().clone());
+            if self.journal.has(self.name_of(mark)) || !open.insert(mark) {
+                continue;
+            }
+            if reads.len() >= READS
+                && let Some(done) = reads.next().await
+            {
+                self.note(done, &mut open, checked);
+            }
+            reads.push(async move {
+                let why = self.session.inner.fetcher.chunk(&chunk).await.err();
+                (
+                    mark,
+                    chunk.size,
+                    chunk.pointer.len,
+                    why.map(|why| Broken { whose, near, object: None, entries: 1, why }),
+                )
+            });
+        }
+        while let Some(done) = reads.next().await {
+            self.note(done, &mut open, checked);
+        }
+        stripes
+    }
+
+    fn name_of(&self, mark: u128) -> i64 {
+        self.journal.name(&[b"chunk", &mark.to_le_bytes()])
+    }
+
+    fn note(&self, (mark, size, stored, broken): Read, open: &mut HashSet<u128>, checked: &mut Checked) {
+        if let Some(part) = broken {
+            return checked.wrong.push(part);
+        }
+        open.remove(&mark);
+        checked.read += size;
+        Progress::add(&self.progress.bytes_read, stored.into());
+        self.journal.set(self.name_of(mark), &[]);
+        for (name, bytes) in
+            [(&b"read"[..], checked.read), (b"stored", self.progress.bytes_read.load(Ordering::Relaxed))]
+        {
+            self.journal.set(self.journal.name(&[name]), &bytes.to_le_bytes());
+        }
+        self.journal.save_if_due();
+    }
+
+    /// Has the nodes prove the stripes that no earlier run has found whole. Returns the nodes that did not answer.
+    async fn prove(
+        &self,
+        stripes: BTreeSet<StripeId>,
+        footprint: &Footprint,
+        checked: &mut Checked,
+    ) -> BTreeSet<NodeId> {
+        let name = |stripe: &StripeId| self.journal.name(&[b"whole", stripe.as_bytes()]);
+        let advance = |stripe: &StripeId| {
+            Progress::add(&self.progress.bytes_read, if self.read.is_none() { footprint.bytes_in(stripe) } else { 0 });
+        };
+        checked.stripes = stripes.len() as u64;
+        let (whole, open): (Vec<_>, Vec<_>) = stripes.into_iter().partition(|stripe| self.journal.has(name(stripe)));
+        checked.whole = whole.into_iter().inspect(advance).count() as u64;
+        let mut silent = BTreeSet::new();
+        for some in open.chunks(ASKED_AT_ONCE) {
+            for (stripe, proved) in self.session.inner.cluster.prove(some, &mut silent).await {
+                advance(&stripe);
+                checked.unproved += proved.failed.len() as u64;
+                let (scheme, proved) = (proved.scheme, proved.shards.len());
+                if scheme.is_some_and(|scheme| proved == scheme.n()) {
+                    checked.whole += 1;
+                    self.journal.set(name(&stripe), &[]);
+                } else {
+                    checked.lacking.push(Lacking { stripe, proved, scheme });
                 }
             }
-        };
-        let Some(met) = met else { break };
-        let (pointer, chunk) = match met {
-            Visit::Object(pointer) => (pointer, None),
-            Visit::Chunk(key, chunk) => (chunk.pointer, Some((traversal.whose().clone(), key, chunk))),
-            Visit::Entry => {
-                checked.entries += 1;
-                Progress::add(&progress.files, 1);
-                continue;
-            }
-            Visit::Wrong(part) => {
-                checked.wrong.push(part);
-                continue;
-            }
-        };
-        // Objects merged in memory are not in any stripe yet.
-        let StripeRef::Sealed(stripe) = pointer.stripe else { continue };
-        stripes.insert(stripe);
-        let Some((whose, near, chunk)) = chunk.filter(|_| read.is_some_and(|portion| portion.has(&stripe))) else {
-            continue;
-        };
-        if reads.len() >= READS
-            && let Some(done) = reads.next().await
-        {
-            note(done, &mut checked, progress);
+            self.journal.save_if_due();
         }
-        reads.push(async move {
-            let read = session.inner.fetcher.chunk(&chunk).await;
-            read.map(|_| chunk.size).map_err(|why| Broken { whose, near, object: None, entries: 1, why })
-        });
+        silent
     }
-    while let Some(done) = reads.next().await {
-        note(done, &mut checked, progress);
-    }
-    checked.losses = session.losses(state, &checked.wrong).await?;
-    let stripes: Vec<StripeId> = stripes.into_iter().collect();
-    checked.stripes = stripes.len() as u64;
-    let mut silent = BTreeSet::new();
-    for some in stripes.chunks(STRIPES) {
-        for (stripe, proved) in session.inner.cluster.prove(some, &mut silent).await {
-            checked.unproved += proved.failed.len() as u64;
-            let (scheme, proved) = (proved.scheme, proved.shards.len());
-            if scheme.is_some_and(|scheme| proved == scheme.n()) {
-                checked.whole += 1;
-            } else {
-                checked.lacking.push(Lacking { stripe, proved, scheme });
-            }
-        }
-    }
-    session.report_lacking(state, &checked.lacking).await;
-    checked.away = session.with_those_called_lost(silent).len();
-    session.name_unreadable(state, read, &mut checked).await;
-    Ok(checked)
 }
 
 impl Session {
@@ -181,11 +270,14 @@ impl Session {
         if open.is_empty() {
             return;
         }
-        let (reader, asked) = (self.reader(state), self.inner.cluster.members().view().holders().len());
-        let mut traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
+        let (reader, asked) = (self.reader(state).with_catalog(), self.inner.cluster.members().view().holders().len());
+        let (mut traversal, mut met_chunks) =
+            (Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone()), Footprint::default());
         while let Some(met) = traversal.next(&reader).await {
             let Visit::Chunk(near, chunk) = met else { continue };
-            let lacking = chunk.pointer.sealed().ok().and_then(|at| open.get(&at.stripe));
+            let at = chunk.pointer.sealed().ok().filter(|at| open.contains_key(&at.stripe) && !met_chunks.covers(at));
+            at.iter().for_each(|at| met_chunks.add(at, false));
+            let lacking = at.and_then(|at| open.get(&at.stripe));
             let is_named = checked.wrong.last().is_some_and(|last| last.near == near);
             let (Some(&Lacking { stripe, proved, scheme }), false) = (lacking, is_named) else { continue };
             let why = SessionError::Read(match scheme {
@@ -205,16 +297,6 @@ impl Session {
         let heads = self.read_heads().await.map(|heads| heads.heads).unwrap_or_default();
         let sweep = heads.iter().find(|head| Some(head.sweep_hash) == state.sweep).map_or(0, |head| head.sweep);
         self.inner.cluster.enroll_lacking(self.vault_id(), lacking.iter().map(|it| it.stripe), sweep).await;
-    }
-}
-
-fn note(read: Result<u64, Broken>, checked: &mut Checked, progress: &Progress) {
-    match read {
-        Ok(size) => {
-            checked.read += size;
-            Progress::add(&progress.bytes_read, size);
-        }
-        Err(part) => checked.wrong.push(part),
     }
 }
 

@@ -126,7 +126,7 @@ impl Session {
         let (away, passing) = self.who_may_have(&lost).await;
         let mut losses = Losses { all, away, passing };
         let Some(why) = parts.first().map(|part| reason(&part.why)) else { return Ok(losses) };
-        let (reader, keys) = (self.reader(state), &self.inner.keys);
+        let (reader, keys) = (self.reader(state).with_catalog(), &self.inner.keys);
         let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
         let kept = self.snapshots_that_are_listed(state).await?.0.into_iter().map(|kept| {
             let (id, root) = (Whose::Snapshot(kept.id.clone().into()), kept.snapshot.files.clone());

@@ -5,24 +5,28 @@
 //! newer sweep places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
+use super::repack::Vacating;
 use crate::cluster::ReadError;
 use crate::session::history::ancestry::ANCESTORS;
 use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
-use crate::session::read::traversal::{Broken, Traversal, Visit};
+use crate::session::local::catalog::stripes::Facts;
+use crate::session::read::footprint::Footprint;
+use crate::session::read::traversal::{Broken, Traversal, Visit, Whose};
+use crate::session::read::traversal::{Trees, all_trees};
 use crate::session::write::outcome::Committed;
 use crate::session::write::quota::{Sparse, worth_moving};
 use crate::session::write::writer::Writer;
-use crate::session::{ListedSnapshot, Losses, Moved, Progress, Session, SessionError, State, is_loss};
+use crate::session::{ListedSnapshot, Losses, Moved, Progress, Reader, Session, SessionError, State, is_loss};
 use crate::vault::commit::{Commit, RootPointer};
-use crate::vault::pointer::PendingPointer;
-use crate::vault::{VaultError, unreadable, unwritable};
+use crate::vault::entry::ChunkRef;
+use crate::vault::{VaultError, unwritable};
 
 /// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
 const FORGOTTEN: usize = 8192;
@@ -78,23 +82,21 @@ pub struct Pruned {
 }
 
 pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dead: f64) -> Result<Plan, SessionError> {
-    let (needed, broken) = session.needed(state).await?;
-    let losses = session.losses(state, &broken).await?;
-    let mut sparse = Vec::new();
-    let mut plan = Plan { stripes: needed.len() as u64, needed: needed.values().sum(), losses, ..Plan::default() };
-    let mut headers = session.headers(needed.keys().copied().collect());
-    while let Some((stripe, header)) = headers.next().await {
+    let needed = session.needed(state).await;
+    let (mut plan, mut sparse) =
+        (Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() }, Vec::new());
+    let mut take = |stripe, live: u64, facts: Option<Facts>| {
+        (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
         // An unavailable stripe stays where it is.
-        let Ok(header) = header else {
+        let Some(Facts { scheme, data_len, shard_len, .. }) = facts else {
             plan.lost.insert(stripe);
-            continue;
+            return;
         };
-        plan.on_nodes += u64::from(header.shard_len) * header.scheme.n() as u64;
-        let (len, live) = (u64::from(header.data_len), needed.get(&stripe).copied().unwrap_or(0));
-        if (len.saturating_sub(live)) as f64 > dead * len as f64 {
-            sparse.push(Sparse { stripe, live, dead: len.saturating_sub(live) });
-        }
-    }
+        plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
+        let unused = u64::from(data_len).saturating_sub(live);
+        sparse.extend((unused as f64 > dead * f64::from(data_len)).then_some(Sparse { stripe, live, dead: unused }));
+    };
+    session.each_stripe(&needed, &mut take).await;
     let room = if sparse.is_empty() { 0 } else { session.room_to_move().await };
     plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
     for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
@@ -111,12 +113,26 @@ pub(in crate::session) async fn follow_sweep(session: &Session, sweep: u64) -> V
 }
 
 pub(in crate::session) async fn endangered(session: &Session, state: &State) -> Result<u64, SessionError> {
-    if session.guard().delay.is_zero() || session.follow_sweep(0).await.iter().all(|reply| reply.ripe.is_none()) {
+    if session.guard().delay.is_zero() {
         return Ok(0);
     }
-    let (needed, broken) = session.needed(state).await?;
-    let misleading = broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
-    Ok(misleading + session.cluster().count_waiting(&Vec::from_iter(needed.into_keys())).await)
+    let waiting = session.follow_sweep(0).await.into_iter().filter(|reply| reply.ripe.is_some());
+    let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
+    if lists.is_empty() {
+        return Ok(0);
+    }
+    let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
+    let misleading = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
+    // Only a stripe that a followed sweep leaves out can be waiting. The catalog does not follow a suspect's sweep.
+    let mut suspects = BTreeSet::new();
+    for list in lists {
+        let kept = session.inner.fetcher.catalog().sweep(&list);
+        match if kept.is_some() { kept } else { session.fetch_sweep(list).await.ok() } {
+            Some(sweep) => suspects.extend(session.left_out_by(&sweep, survey.footprint.stripes())),
+            None => suspects.extend(survey.footprint.stripes()),
+        }
+    }
+    Ok(misleading + session.cluster().count_waiting(&Vec::from_iter(suspects)).await)
 }
 
 pub(in crate::session) async fn forgotten(
@@ -134,14 +150,6 @@ pub(in crate::session) async fn forgotten_recently(
 }
 
 impl Session {
-    /// Fetches the list of the sweep that a head names.
-    pub(in crate::session) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
-        let list = StripeId(list.0);
-        let header = self.inner.cluster.header(list).await?;
-        let data = self.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
-        Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
-    }
-
     /// Places a hold on stripes, so that they survive a sweep that does not list them.
     pub(in crate::session) async fn hold(
         &self,
@@ -259,12 +267,14 @@ impl Writer {
             return Err(SessionError::Unheard(unheard.to_string()));
         }
         self.upload.name_sweep(self.joined.sweep.0 + 1);
-        let moved = self.vacate(&plan.sparse, &plan.lost, progress).await?;
+        progress.total.store(plan.moves, Ordering::Relaxed);
+        let moved =
+            self.vacate(Vacating { leaving: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX }, progress).await?;
         // Others may have pruned meanwhile. Everything written from now on, including the list, survives this sweep.
         let number = self.joined.sweep.0 + 1;
         self.upload.name_sweep(number);
-        let needed = self.needed(progress).await?;
-        let list = Sweep::new(number, &needed).encode();
+        let listing = Sweep::new(number, &self.alive(progress).await?);
+        let list = listing.encode();
         Sweep::decode(&list).map_err(unwritable("the list of live blocks"))?;
         let list = self.upload.put_plain(list).await?;
         self.joined.sweep = (number, Digest(list.0));
@@ -274,8 +284,11 @@ impl Writer {
         self.checkpoint(progress).await?;
         drop(claim);
         let sweep = self.joined.sweep.0;
-        self.forget_chunks();
+        let (session, is_followed) = (self.session.clone(), self.joined.sweep.1 == Digest(list.0));
         let committed = self.commit().await?;
+        if is_followed {
+            session.follow_in_catalog(Digest(list.0), listing).await?;
+        }
         Ok(Pruned { committed, moved, sweep })
     }
 
@@ -294,74 +307,92 @@ impl Writer {
         }
         let too_late =
             |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
-        let keys = self.session.inner.keys.clone();
-        let mut traversal = Traversal::of(&keys, forgotten.snapshot.files.clone(), None);
-        // Bytes of each stripe, and a file that needs them.
-        let mut needed: BTreeMap<StripeId, (u64, Option<Bytes>)> = BTreeMap::new();
-        while let Some(met) = traversal.next(&self.upload).await {
-            let (pointer, path) = match met {
-                Visit::Entry => continue,
-                Visit::Object(pointer) => (pointer, None),
-                Visit::Chunk(path, chunk) => (chunk.pointer, Some(path)),
-                Visit::Wrong(broken) if broken.is_node() => {
-                    let view = self.session.inner.cluster.members().view();
-                    let away = view.holders().iter().filter(|node| !view.up.contains(*node)).count();
-                    return Err(too_late(0, None, away));
-                }
-                Visit::Wrong(broken) => return Err(broken.why),
-            };
-            let stripe = self.upload.resolve(&pointer).map_err(VaultError::from)?.stripe;
-            let (bytes, example) = needed.entry(stripe).or_default();
-            *bytes += u64::from(pointer.len);
-            *example = example.take().or(path);
+        let (reader, files) = (self.session.catalog_reader(), vec![(Whose::Files, forgotten.snapshot.files.clone())]);
+        let mut needed = self.session.needed_by(&reader, files.clone()).await;
+        match needed.broken.drain(..).next() {
+            Some(broken) if broken.is_node() => {
+                let view = self.session.inner.cluster.members().view();
+                return Err(too_late(0, None, view.holders().iter().filter(|node| !view.up.contains(*node)).count()));
+            }
+            Some(broken) => return Err(broken.why),
+            None => {}
         }
         let sweep = self.session.sweep_of(self.joined.sweep).await?;
-        let unlisted: Vec<StripeId> = needed.keys().copied().filter(|stripe| !sweep.lists(stripe)).collect();
+        let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !sweep.lists(stripe)).collect();
         // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
         let lost = match self.session.cluster().missing_among(&unlisted).await {
             none if none.stripes.is_empty() => self.session.hold_what_is_left(unlisted.into_iter(), number).await?,
             some => Lost { stripes: some.stripes.into_keys().collect(), silent: some.silent },
         };
-        let gone: Vec<_> = lost.stripes.iter().filter_map(|stripe| needed.get(stripe)).collect();
-        if gone.is_empty() {
+        if lost.stripes.is_empty() {
             return Ok(());
         }
-        let example = gone.iter().find_map(|(_, path)| path.as_deref());
-        let example = example.map(|path| String::from_utf8_lossy(path).into_owned());
-        Err(too_late(gone.iter().map(|(bytes, _)| bytes).sum(), example, lost.silent.len()))
+        let (mut all, mut example) = (Traversal::over(reader.keys(), files), None);
+        while example.is_none()
+            && let Some(met) = all.next(&reader).await
+        {
+            if let (Some(at), Visit::Chunk(path, _)) = (met.place(), met) {
+                example = lost.stripes.contains(&at.stripe).then(|| String::from_utf8_lossy(&path).into_owned());
+            }
+        }
+        let bytes = lost.stripes.iter().map(|stripe| needed.footprint.bytes_in(stripe)).sum();
+        Err(too_late(bytes, example, lost.silent.len()))
     }
 
     /// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
     /// which of them the last sweep has put into the trash.
     pub async fn hold_all(&mut self) -> Result<(), SessionError> {
         let needed = self.needed(&Progress::default()).await?;
-        self.session.hold_what_is_left(needed.into_iter(), self.joined.sweep.0).await.map(drop)
+        self.session.hold_what_is_left(needed.stripes(), self.joined.sweep.0).await.map(drop)
     }
 
-    /// Flushes, and returns the stripes that the next commit needs.
-    async fn needed(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+    /// Flushes, and returns the trees of the next commit with a reader for them.
+    pub(super) async fn stored_trees(&mut self, progress: &Progress) -> Result<(Reader, Trees), SessionError> {
         self.fold().await?;
         self.upload.flush(progress).await?;
-        let (keys, upload) = (self.session.inner.keys.clone(), &self.upload);
-        let traversal = Traversal::of(&keys, self.joined.files.clone(), self.joined.snapshots.clone());
-        let stripe = |pointer: &PendingPointer| Ok(Some(upload.resolve(pointer).map_err(VaultError::from)?.stripe));
-        let (mut lost, mut why) = (HashMap::new(), None);
-        let pass_over = |part: Broken| match part.object {
-            Some(object) if self.takes_remains && is_loss(&part.why) => {
-                lost.insert(object, matches!(part.why, SessionError::Read(_)));
-                why = Some(part.why);
-                Ok(())
-            }
-            _ => Err(part.why),
-        };
-        let needed = traversal.stripes_but(upload, stripe, pass_over).await?;
-        if let Some(why) = why {
-            let (away, passing) = self.session.who_may_have(&lost).await;
-            if passing || away > self.session.called_lost() {
-                return Err(why);
+        self.settle_roots()?;
+        Ok((self.session.catalog_reader(), all_trees(&self.joined.files, &self.joined.snapshots)))
+    }
+
+    /// Flushes, and returns what the next commit needs.
+    async fn needed(&mut self, progress: &Progress) -> Result<Footprint, SessionError> {
+        let (reader, trees) = self.stored_trees(progress).await?;
+        let survey = reader.survey(trees).await;
+        self.pass_over(survey.broken).await.map(|()| survey.footprint)
+    }
+
+    /// The stripes for a sweep's list. What the list lacks is deleted, so this takes no footprint from the catalog: it
+    /// walks all trees, and verifies each node and list against the hash in its parent.
+    async fn alive(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+        let (reader, trees) = self.stored_trees(progress).await?;
+        // The survey fetches in batches what the catalog lacks.
+        drop(reader.survey(trees.clone()).await);
+        let (mut all, mut alive, mut broken) = (Traversal::over(reader.keys(), trees), BTreeSet::new(), Vec::new());
+        while let Some(met) = all.next(&reader).await {
+            match met {
+                Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => {
+                    alive.insert(pointer.sealed().map_err(VaultError::from)?.stripe);
+                }
+                Visit::Entry => {}
+                Visit::Wrong(part) => broken.push(part),
             }
         }
-        Ok(needed.into_keys().collect())
+        self.pass_over(broken).await.map(|()| alive)
+    }
+
+    /// Fails on any unreadable part, as all below it is unknown. A writer that takes remains accepts final losses.
+    async fn pass_over(&self, broken: Vec<Broken>) -> Result<(), SessionError> {
+        let (mut lost, mut why) = (HashMap::new(), None);
+        for part in broken {
+            let Some(object) = part.object.filter(|_| self.takes_remains && is_loss(&part.why)) else {
+                return Err(part.why);
+            };
+            lost.insert(object, matches!(part.why, SessionError::Read(_)));
+            why = Some(part.why);
+        }
+        let Some(why) = why else { return Ok(()) };
+        let (away, passing) = self.session.who_may_have(&lost).await;
+        if passing || away > self.session.called_lost() { Err(why) } else { Ok(()) }
     }
 
     /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
@@ -372,7 +403,7 @@ impl Writer {
             let needed = self.needed(progress).await?;
             self.upload.name_sweep(number);
             let sweep = self.session.sweep_of(self.joined.sweep).await?;
-            let unlisted = Vec::from_iter(needed.into_iter().filter(|stripe| !sweep.lists(stripe)));
+            let unlisted = self.session.left_out_by(&sweep, needed.stripes());
             if self.takes_remains && self.session.cluster().missing_among(&unlisted).await.silent.is_empty() {
                 self.session.hold_what_is_left(unlisted.into_iter(), number).await?;
             } else {

@@ -1,22 +1,18 @@
 //! Recodes old data with the vault's current scheme. A stripe keeps its original scheme, so data stored in a small
 //! cluster survives few losses however much the cluster has grown.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
+use std::sync::atomic::Ordering;
 
-use futures_util::stream::{self, BoxStream, StreamExt};
 use potluck_proto::id::StripeId;
 use potluck_proto::planner::{is_worth_recoding, losses_survived};
-use potluck_proto::stripe::{Scheme, SignedHeader};
+use potluck_proto::stripe::Scheme;
 
-use crate::cluster::ReadError;
+use super::repack::Vacating;
+use crate::session::local::catalog::stripes::Facts;
 use crate::session::local::home;
-use crate::session::read::traversal::Traversal;
 use crate::session::write::writer::Writer;
-use crate::session::{Broken, Moved, Progress, Session, SessionError, State};
-use crate::vault::pointer::PendingPointer;
-
-/// Most concurrent header lookups.
-const HEADERS: usize = 32;
+use crate::session::{Moved, Progress, Session, SessionError, State};
 
 /// Data that survives fewer losses than new data does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,20 +47,22 @@ pub(in crate::session) async fn weak(
     budget: Option<u64>,
 ) -> Result<Weak, SessionError> {
     session.follow_scheme(state).await?;
-    let ((needed, broken), goal) = (session.needed(state).await?, session.scheme());
+    let (needed, goal) = (session.needed(state).await, session.scheme());
     let nodes = session.cluster().members().ring().len().max(goal.n());
     // An unknown stripe counts as the weakest, so that it is either moved or reported.
     let survived = |scheme: Option<Scheme>| scheme.map(|scheme| losses_survived(scheme, nodes));
-    let (mut headers, mut found) = (session.headers(needed.keys().copied().collect()), Vec::new());
-    while let Some((stripe, header)) = headers.next().await {
-        let scheme = header.ok().map(|header| header.scheme);
+    let mut found = Vec::new();
+    let mut take = |stripe, live, facts: Option<Facts>| {
+        let scheme = facts.map(|facts| facts.scheme);
         let is_too_wide = scheme.is_some_and(|it| it.n() > nodes) && survived(scheme) == Some(goal.m());
-        found.extend((is_too_wide || survived(scheme) < Some(goal.m())).then_some((scheme, stripe)));
-    }
-    found.sort_by_key(|(scheme, stripe)| (survived(*scheme), *stripe));
-    let mut weak = Weak { unread: broken.len() as u64, ..Weak::default() };
-    for (scheme, stripe) in found {
-        let bytes = weak.bytes + needed.get(&stripe).copied().unwrap_or(0);
+        found.extend((is_too_wide || survived(scheme) < Some(goal.m())).then_some((scheme, stripe, live)));
+    };
+    session.each_stripe(&needed, &mut take).await;
+    let mut weak = Weak { unread: needed.broken.len() as u64, ..Weak::default() };
+    drop(needed);
+    found.sort_unstable_by_key(|(scheme, stripe, _)| (survived(*scheme), *stripe));
+    for (scheme, stripe, live) in found {
+        let bytes = weak.bytes + live;
         let is_due = |(old, budget)| is_worth_recoding(old, goal, nodes) && bytes <= budget;
         if scheme.is_none() && budget.is_some() {
             weak.unread += 1;
@@ -123,37 +121,16 @@ impl Session {
         self.folder().weakest_coded(self.cluster().members().ring().len()).unwrap_or(self.scheme())
     }
 
-    /// The live bytes per stripe of a state and its snapshots, and the unreadable tree parts.
-    pub(super) async fn needed(&self, state: &State) -> Result<(BTreeMap<StripeId, u64>, Vec<Broken>), SessionError> {
-        let traversal = Traversal::of(&self.inner.keys, state.root.clone(), state.snapshots.clone());
-        let mut broken = Vec::new();
-        // Objects merged in memory are not in any stripe yet.
-        let sealed = |pointer: &PendingPointer| Ok(pointer.sealed().ok().map(|pointer| pointer.stripe));
-        let note = |part| {
-            broken.push(part);
-            Ok(())
-        };
-        let needed = traversal.stripes_but(&self.reader(state), sealed, note).await?;
-        Ok((needed, broken))
-    }
-
-    /// Streams stripe headers, because a large vault's would not all fit in memory.
-    pub(super) fn headers(&self, stripes: Vec<StripeId>) -> BoxStream<'_, (StripeId, Result<SignedHeader, ReadError>)> {
-        let cluster = &self.inner.cluster;
-        let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
-        headers.buffer_unordered(HEADERS).boxed()
-    }
-
-    /// The weakest scheme in a state and its snapshots; `None` if no header is found. Reads all their trees.
+    /// The weakest scheme in a state and its snapshots; `None` if no header is found.
     pub(in crate::session) async fn weakest(&self, state: &State) -> Result<Option<Scheme>, SessionError> {
-        let (needed, mut broken) = self.needed(state).await?;
-        if let Some(part) = broken.pop() {
+        let (mut needed, mut weakest) = (self.needed(state).await, None::<Scheme>);
+        if let Some(part) = needed.broken.pop() {
             return Err(part.why);
         }
-        let (mut headers, mut weakest) = (self.headers(needed.into_keys().collect()), None);
-        while let Some((_, header)) = headers.next().await {
-            weakest = weakest.into_iter().chain(header.map(|header| header.scheme)).min_by_key(|scheme| scheme.m());
-        }
+        let mut take = |_, _, facts: Option<Facts>| {
+            weakest = weakest.into_iter().chain(facts.map(|facts| facts.scheme)).min_by_key(|scheme| scheme.m());
+        };
+        self.each_stripe(&needed, &mut take).await;
         Ok(weakest)
     }
 }
@@ -163,6 +140,16 @@ impl Writer {
     ///
     /// A concurrent commit may bring old locations back. Check with [`Session::weak`].
     pub async fn recode(&mut self, weak: &Weak, progress: &Progress) -> Result<Moved, SessionError> {
+        self.recode_until(weak, u64::MAX, progress).await
+    }
+
+    /// The same until this time of day, in milliseconds since 1970.
+    pub(crate) async fn recode_until(
+        &mut self,
+        weak: &Weak,
+        until_ms: u64,
+        progress: &Progress,
+    ) -> Result<Moved, SessionError> {
         self.session.may_remove()?;
         // The scheme for a night with many sleepers would gain nothing.
         let (cluster, scheme) = (self.session.cluster(), self.session.scheme());
@@ -171,7 +158,12 @@ impl Writer {
             potluck_proto::scheme::fits(scheme, admitted)?;
             return Err(SessionError::TooFewUp { up, admitted, needed: scheme.degraded_minimum(), scheme });
         }
-        self.forget_chunks();
-        self.vacate(&weak.stripes, &HashSet::new(), progress).await
+        progress.total.store(weak.bytes, Ordering::Relaxed);
+        let moved = self.vacate(Vacating { leaving: &weak.stripes, lost: &HashSet::new(), until_ms }, progress).await?;
+        // The index also has the weak stripes of forgotten snapshots, and no backup is to bring those back.
+        if let Err(error) = self.session.folder().forget_chunks() {
+            tracing::warn!(%error, "the index of chunks cannot be removed");
+        }
+        Ok(moved)
     }
 }

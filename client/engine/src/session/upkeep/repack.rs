@@ -1,26 +1,32 @@
 //! Repacks the live contents of some stripes into new stripes with the current scheme.
 //!
-//! Chunks are fetched and sealed concurrently. Files, snapshots, their times and all ids stay the same.
+//! One walk copies the chunks. Every few minutes the trees are pointed to the copies and committed, which reads only
+//! the parts that have such a chunk. After an interruption, the chunk index has the copies that were not committed.
+//! Files, snapshots, their times and all ids stay the same.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use potluck_proto::id::{ChunkId, StripeId};
 use tokio::time::Instant;
 
 use crate::session::error::is_loss;
-use crate::session::read::traversal::mark_chunk;
-use crate::session::write::outcome::Stored;
-use crate::session::write::upload::{Sealing, Upload};
+use crate::session::read::footprint::Footprint;
+use crate::session::read::traversal::{Traversal, Visit, mark_chunk, mark_node};
+use crate::session::write::upload::{Moving, Upload};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{Progress, SessionError};
 use crate::vault::entry::ChunkRef;
-use crate::vault::pointer::{PendingPointer, StripeRef};
-use crate::vault::tree::{self, NodeCache, Relocated, Root};
+use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
+use crate::vault::tree::{self, NodeCache, Relocated, Root, Subtree};
 use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 
 /// Chunks that are fetched and sealed at once.
 const AHEAD: usize = 32;
+
+/// Most copies between two checkpoints. They take 25 MB of memory.
+const COPIES: usize = 200_000;
 
 /// The result of repacking.
 #[derive(Debug, Default)]
@@ -33,22 +39,90 @@ pub struct Moved {
     pub why: Option<SessionError>,
 }
 
-/// An upload that relocates chunks.
-struct Mover<'a> {
-    upload: &'a mut Upload,
-    leaving: &'a HashSet<StripeId>,
+/// What is to move.
+pub(super) struct Vacating<'a> {
+    pub(super) leaving: &'a HashSet<StripeId>,
     /// Lost stripes. A tree node in one is readable only if an identical node is stored elsewhere.
-    lost: &'a HashSet<StripeId>,
-    /// New locations by reference fingerprint, since several trees may share a chunk.
-    known: &'a mut HashMap<u128, PendingPointer>,
-    moved: &'a mut Moved,
+    pub(super) lost: &'a HashSet<StripeId>,
+    /// The time of day at which the rest is left for a later run, in milliseconds since 1970.
+    pub(super) until_ms: u64,
+}
+
+/// Copies the chunks of the leaving stripes.
+#[derive(Default)]
+struct Copier {
+    /// Sound stripes that an interrupted run has stored.
+    adopted: HashSet<StripeId>,
+    under_way: VecDeque<(ChunkRef, Pointer, Moving)>,
+    /// The old places of all chunks that were copied, and the fingerprints of those that could not be.
+    copied: Footprint,
+    failed: HashSet<u128>,
+    /// Since the last checkpoint: the new places by the references' fingerprints, and the stripes that were left.
+    places: HashMap<u128, PendingPointer>,
+    touched: HashSet<StripeId>,
+    moved: Moved,
+}
+
+impl Copier {
+    async fn begin(
+        &mut self,
+        upload: &mut Upload,
+        chunk: ChunkRef,
+        at: Pointer,
+        progress: &Progress,
+    ) -> Result<(), SessionError> {
+        let mark = mark_chunk(&chunk, 0);
+        if self.copied.covers(&at) || self.failed.contains(&mark) || self.under_way.iter().any(|it| it.0 == chunk) {
+            return Ok(());
+        }
+        match upload.copy_of(&chunk, &self.adopted) {
+            Some(copy) => self.note(&chunk, &at, copy, progress),
+            None => self.under_way.push_back((chunk.clone(), at, upload.begin_moving(chunk))),
+        }
+        self.finish_to(AHEAD - 1, upload, progress).await
+    }
+
+    /// Packs the oldest chunks until only so many are under way.
+    async fn finish_to(&mut self, most: usize, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
+        while self.under_way.len() > most
+            && let Some((chunk, at, moving)) = self.under_way.pop_front()
+        {
+            match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
+                Ok(sealed) => self.note(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
+                Err(error) => {
+                    self.failed.insert(mark_chunk(&chunk, 0));
+                    (self.moved.left, self.moved.why) = (self.moved.left + 1, Some(error));
+                }
+            }
+            upload.report(progress);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, chunk: &ChunkRef, at: &Pointer, copy: PendingPointer, progress: &Progress) {
+        self.places.insert(mark_chunk(chunk, 0), copy);
+        self.copied.add(at, false);
+        self.touched.insert(at.stripe);
+        self.moved.chunks += 1;
+        Progress::add(&progress.bytes_read, at.len.into());
+    }
+}
+
+/// An upload that points trees to the copies, and moves their own nodes and lists.
+struct Linker<'a> {
+    upload: &'a mut Upload,
+    job: &'a Vacating<'a>,
+    places: &'a HashMap<u128, PendingPointer>,
+    /// The parts that need no look.
+    others: HashSet<u128>,
+    /// The unreadable nodes and lists, and one of the errors.
+    left: (u64, Option<SessionError>),
     /// When the next checkpoint is due, provided that `any` object has moved.
     until: Instant,
     any: bool,
-    progress: &'a Progress,
 }
 
-impl NodeStore for Mover<'_> {
+impl NodeStore for Linker<'_> {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
         self.upload.load(pointer).await
     }
@@ -63,13 +137,17 @@ impl NodeStore for Mover<'_> {
     }
 }
 
-impl Relocate for Mover<'_> {
+impl Relocate for Linker<'_> {
     fn leaves(&self, pointer: &PendingPointer) -> bool {
-        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.leaving.contains(stripe))
+        matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.leaving.contains(stripe))
     }
 
     fn leaves_object(&self, pointer: &PendingPointer) -> bool {
-        self.leaves(pointer) || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.lost.contains(stripe))
+        self.leaves(pointer) || matches!(&pointer.stripe, StripeRef::Sealed(stripe) if self.job.lost.contains(stripe))
+    }
+
+    fn stays(&self, subtree: &Subtree) -> bool {
+        self.others.contains(&mark_node(subtree))
     }
 
     fn is_enough(&self) -> bool {
@@ -81,85 +159,105 @@ impl Relocate for Mover<'_> {
         if !is_loss(&why) {
             return Err(why.into());
         }
-        (self.moved.left, self.moved.why) = (self.moved.left + 1, Some(why));
+        self.left = (self.left.0 + 1, Some(why));
         Ok(())
     }
 
-    async fn relocate(&mut self, chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {
-        let mut placed = Vec::with_capacity(chunks.len());
-        let mut under_way: VecDeque<(ChunkRef, Option<Sealing>)> = VecDeque::new();
-        let mut chunks = chunks.into_iter();
-        loop {
-            while under_way.len() < AHEAD
-                && let Some(chunk) = chunks.next()
-            {
-                let known = self.known.contains_key(&mark_chunk(&chunk, 0));
-                let sealing = (!known).then(|| self.upload.begin_moving(chunk.clone()));
-                under_way.push_back((chunk, sealing));
-            }
-            let Some((chunk, sealing)) = under_way.pop_front() else { return Ok(placed) };
-            let pointer = match sealing {
-                None => self.known.get(&mark_chunk(&chunk, 0)).copied().unwrap_or(chunk.pointer),
-                Some(sealing) => self.put(&chunk, sealing).await?,
-            };
-            self.known.insert(mark_chunk(&chunk, 0), pointer);
-            placed.push(ChunkRef { pointer, ..chunk });
+    async fn relocate(&mut self, mut chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {
+        for chunk in &mut chunks {
+            chunk.pointer = self.places.get(&mark_chunk(chunk, 0)).copied().unwrap_or(chunk.pointer);
         }
-    }
-}
-
-impl Mover<'_> {
-    /// Packs a fetched chunk. Returns its new location, or the old one if the fetch failed.
-    async fn put(&mut self, chunk: &ChunkRef, sealing: Sealing) -> Result<PendingPointer, SessionError> {
-        Progress::add(&self.progress.bytes_read, chunk.size);
-        let sealed = sealing.await.map_err(|error| SessionError::Internal(error.to_string()))?;
-        let pointer = match sealed.map(|sealed| sealed.into_iter().next()) {
-            Ok(Some(sealed)) => {
-                (self.moved.chunks, self.any) = (self.moved.chunks + 1, true);
-                self.upload.pack_new(sealed, &mut Stored::default(), self.progress).await?.pointer
-            }
-            Ok(None) => chunk.pointer,
-            Err(error) => {
-                (self.moved.left, self.moved.why) = (self.moved.left + 1, Some(error));
-                chunk.pointer
-            }
-        };
-        self.upload.report(self.progress);
-        Ok(pointer)
+        Ok(chunks)
     }
 }
 
 impl Writer {
-    /// Moves all live data out of the `leaving` stripes, and any readable tree parts out of the `lost` ones. Unreadable
+    /// Moves all live data out of the leaving stripes, and any readable tree parts out of the lost ones. Unreadable
     /// data stays. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
-    pub(super) async fn vacate(
+    pub(super) fn vacate<'a>(
+        &'a mut self,
+        job: Vacating<'a>,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<Moved, SessionError>> {
+        Box::pin(async move {
+            self.upload.ignore_quota();
+            self.upload.write_to_catalog();
+            self.upload.read_through_catalog();
+            if job.leaving.is_empty() && job.lost.is_empty() {
+                return Ok(Moved::default());
+            }
+            let (scheme, mut copier) = (self.upload.scheme(), Copier::default());
+            for (stripe, proved) in self.open_index().await? {
+                let is_sound = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
+                copier.adopted.extend(Some(stripe).filter(|stripe| is_sound && !job.leaving.contains(stripe)));
+            }
+            let is_whole = self.copy_all(&job, &mut copier, progress).await?;
+            let wanted = |it: &StripeId| match is_whole {
+                true => job.leaving.contains(it) || job.lost.contains(it),
+                false => copier.touched.contains(it),
+            };
+            let (left, why) = self.link(&job, &copier.places, &wanted, progress).await?;
+            Ok(Moved { left: copier.moved.left + left, why: why.or(copier.moved.why), ..copier.moved })
+        })
+    }
+
+    /// Returns false if the time was up before the end.
+    async fn copy_all(
         &mut self,
-        leaving: &HashSet<StripeId>,
-        lost: &HashSet<StripeId>,
+        job: &Vacating<'_>,
+        copier: &mut Copier,
         progress: &Progress,
-    ) -> Result<Moved, SessionError> {
-        let keys = self.session.inner.keys.clone();
-        let (mut moved, mut known) = (Moved::default(), HashMap::new());
-        self.upload.ignore_quota();
+    ) -> Result<bool, SessionError> {
+        let (reader, trees) = self.stored_trees(progress).await?;
+        let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
+        let (mut all, mut is_whole) = (Traversal::over(reader.keys(), trees).without(others), true);
+        while is_whole && let Some(met) = all.next(&reader).await {
+            // Linking counts the unreadable parts.
+            let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met) else { continue };
+            if !job.leaving.contains(&at.stripe) {
+                continue;
+            }
+            copier.begin(&mut self.upload, chunk, at, progress).await?;
+            is_whole = self.session.now_ms() < job.until_ms;
+            if is_whole && (self.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
+                copier.finish_to(0, &mut self.upload, progress).await?;
+                let (places, touched) = (std::mem::take(&mut copier.places), std::mem::take(&mut copier.touched));
+                self.link(job, &places, &|stripe| touched.contains(stripe), progress).await?;
+                self.try_checkpoint(progress).await?;
+            }
+        }
+        copier.finish_to(0, &mut self.upload, progress).await?;
+        Ok(is_whole)
+    }
+
+    /// Rewrites the parts that have a `wanted` stripe. Returns how many nodes and lists are unreadable, and why.
+    async fn link(
+        &mut self,
+        job: &Vacating<'_>,
+        places: &HashMap<u128, PendingPointer>,
+        wanted: &(dyn Fn(&StripeId) -> bool + Sync),
+        progress: &Progress,
+    ) -> Result<(u64, Option<SessionError>), SessionError> {
         loop {
-            self.fold().await?;
+            let (reader, trees) = self.stored_trees(progress).await?;
             let (files, snapshots) = (self.joined.files.clone(), self.joined.snapshots.clone());
-            let until = Instant::now() + CHECKPOINT_INTERVAL;
-            let (upload, known, moved_now) = (&mut self.upload, &mut known, &mut moved);
-            let mut mover = Mover { upload, leaving, lost, known, moved: moved_now, until, any: false, progress };
+            let (others, until) =
+                (reader.survey_for(trees, wanted).await.others, Instant::now() + CHECKPOINT_INTERVAL / 4);
+            let mut linker =
+                Linker { upload: &mut self.upload, job, places, others, left: (0, None), until, any: false };
             let mut nodes = Relocated::new();
-            let new_files = tree::relocate(&mut mover, &keys, &files, &mut nodes).await?;
-            let new_snapshots = tree::relocate(&mut mover, &keys, &snapshots, &mut nodes).await?;
-            let is_enough = mover.is_enough();
+            let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
+            let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
+            let (is_enough, left) = (linker.is_enough(), linker.left);
             let place = |root: &Root| root.as_ref().map(|root| root.pointer);
             if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
                 (self.joined.files, self.joined.snapshots) = (new_files, new_snapshots);
                 (self.dirty, self.moved) = (true, true);
             }
             if !is_enough {
-                return Ok(moved);
+                return Ok(left);
             }
-            self.checkpoint(progress).await?;
+            self.try_checkpoint(progress).await?;
         }
     }
 }

@@ -74,6 +74,18 @@ impl Writer {
         Ok(committed)
     }
 
+    /// A checkpoint of a job of days, which a commit that may succeed later must not end.
+    pub(crate) async fn try_checkpoint(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        // The job holds chunks that no tree has yet, so a hold for this commit does not cover them.
+        self.draws = true;
+        match self.checkpoint_if_due(Duration::ZERO, progress).await {
+            Err(error) if !error.may_commit_later() => return Err(error),
+            Err(error) => tracing::info!(%error, "a checkpoint has failed: the next one includes its work"),
+            Ok(_) => {}
+        }
+        Ok(())
+    }
+
     /// Accepts in the next commit that earlier commits may be lost for good ([`crate::State::behind`]). Commands
     /// stop warning about it until a new loss occurs.
     pub fn accept_loss(&mut self) {
@@ -91,7 +103,11 @@ impl Writer {
     }
 
     fn commit_so_far<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
-        Box::pin(async { self.fold_and_commit(progress).await.inspect(|_| self.chunks_are_committed()) })
+        Box::pin(async {
+            let committed = self.fold_and_commit(progress).await?;
+            self.chunks_are_committed().await;
+            Ok(committed)
+        })
     }
 
     async fn fold_and_commit(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
@@ -202,6 +218,7 @@ impl Writer {
             former.retain(|head| !self.joined.includes(head));
             news.splice(..0, former);
         }
+        self.upload.indexes_all(false);
         let theirs = session.join(&mut self.upload, &mut self.joined, &news).await?;
         self.open_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
@@ -337,7 +354,7 @@ impl Writer {
     }
 
     /// Points the tree roots at their stripes' ids, now that the stripes are stored.
-    fn settle_roots(&mut self) -> Result<(), SessionError> {
+    pub(in crate::session) fn settle_roots(&mut self) -> Result<(), SessionError> {
         let (files, snapshots) = (self.settled(&self.joined.files)?, self.settled(&self.joined.snapshots)?);
         (self.joined.files, self.joined.snapshots) = (files, snapshots);
         Ok(())

@@ -4,47 +4,64 @@ use std::io::Cursor;
 
 use bytes::BytesMut;
 
-use super::writer::Writer;
+use super::chunks::Chunks;
+use super::unfinished::Taken;
+use super::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{FileStream, Progress, SessionError};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};
-use crate::vault::content::ContentBuilder;
 use crate::vault::entry::{Content, Entry};
 
-impl Writer {
-    /// Uploads the bytes of `file`, which are the next in `stream`. Returns its entry for this vault.
-    pub(crate) async fn copy_in(
-        &mut self,
-        file: Entry,
-        stream: &mut FileStream,
-        progress: &Progress,
-    ) -> Result<Entry, SessionError> {
-        let (mut ahead, mut left) = (BytesMut::new(), file.size);
-        fill(&mut ahead, &mut left, stream).await?;
-        if matches!(file.content, Content::Inline(_)) {
-            return Ok(file);
+/// A file that is being copied.
+pub(crate) struct Copying {
+    pub(crate) chunks: Chunks,
+    /// Bytes that are fetched and not cut yet, and the number that are not fetched yet.
+    ahead: BytesMut,
+    left: u64,
+}
+
+impl Copying {
+    /// The copy of a file whose start is in these `chunks` already.
+    pub(crate) fn after(chunks: Chunks, file: &Entry) -> Self {
+        Self { left: file.size.saturating_sub(chunks.size()), chunks, ahead: BytesMut::new() }
+    }
+
+    /// Reads on until the next cut is certain.
+    async fn fill(&mut self, stream: &mut FileStream) -> Result<(), SessionError> {
+        while self.left > 0 && self.ahead.len() < CHUNK_MAX {
+            self.ahead.extend_from_slice(&stream.next_of(&mut self.left).await?);
         }
-        if ahead.len() <= CHUNK_MIN {
-            let (small, _) = self.take(self.prepare(Cursor::new(ahead)), None, progress).await?;
-            return Ok(Entry { content: small.content, ..file });
-        }
-        let (chunker, mut content) = (Chunker::new(self.session.inner.keys.chunking_seed()), ContentBuilder::new());
-        let mut cut = Some(CHUNK_FIRST);
-        while let Some(len) = cut {
-            let chunk = self.upload.chunk(ahead.split_to(len).freeze(), progress).await?;
-            content.push_ref(&mut self.upload, chunk).await?;
-            self.upload.report(progress);
-            fill(&mut ahead, &mut left, stream).await?;
-            cut = chunker.cut(&ahead, left == 0);
-        }
-        let (size, content) = content.finish(&mut self.upload).await?;
-        Ok(Entry { size, content, ..file })
+        Ok(())
     }
 }
 
-/// Reads on until the next cut is certain.
-async fn fill(ahead: &mut BytesMut, left: &mut u64, stream: &mut FileStream) -> Result<(), SessionError> {
-    while *left > 0 && ahead.len() < CHUNK_MAX {
-        ahead.extend_from_slice(&stream.next_of(left).await?);
+impl Writer {
+    /// Uploads more of `file`, whose bytes are the next in `stream`. Returns `None` if a checkpoint is due first.
+    pub(crate) async fn copy_in(
+        &mut self,
+        (file, copying): (&Entry, &mut Copying),
+        stream: &mut FileStream,
+        progress: &Progress,
+    ) -> Result<Option<Taken>, SessionError> {
+        copying.fill(stream).await?;
+        if matches!(file.content, Content::Inline(_)) {
+            return Ok(Some(Taken::Whole(file.clone())));
+        }
+        if file.size <= CHUNK_MIN as u64 {
+            let source = self.prepare(Cursor::new(copying.ahead.split()));
+            return Ok(Some(Taken::Whole(self.take(source, None, progress).await?.0)));
+        }
+        let chunker = Chunker::new(self.session.inner.keys.chunking_seed());
+        let cut =
+            |it: &Copying| if it.chunks.size() == 0 { Some(CHUNK_FIRST) } else { chunker.cut(&it.ahead, it.left == 0) };
+        while let Some(len) = cut(copying) {
+            let chunk = self.upload.chunk(copying.ahead.split_to(len).freeze(), progress).await?;
+            copying.chunks.push(&mut self.upload, chunk).await?;
+            self.upload.report(progress);
+            if copying.left > 0 && self.is_checkpoint_due(CHECKPOINT_INTERVAL) {
+                return Ok(None);
+            }
+            copying.fill(stream).await?;
+        }
+        Ok(Some(Taken::Chunks(std::mem::take(&mut copying.chunks.content))))
     }
-    Ok(())
 }

@@ -1,35 +1,43 @@
-//! Sets up deduplication: learns which chunks the vault has before a large upload.
+//! Sets up deduplication: learns which chunks the vault has before a large upload, and which of them are lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::StripeId;
+use rand::RngExt;
 
 use super::writer::Writer;
 use crate::cluster::Proved;
 use crate::cluster::missing::{ASKED_AT_ONCE, MissingStripes};
-use crate::session::SessionError;
-use crate::session::local::index::{About, Index};
-use crate::session::read::traversal::{Traversal, Visit};
-use crate::vault::VaultError;
+use crate::session::local::catalog::chunks::{Basis, Followed, Index};
+use crate::session::read::survey::PARTS;
+use crate::session::read::traversal::{Traversal, Trees, Visit, Whose, all_trees};
+use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::References;
-use crate::vault::entry::Entry;
-use crate::vault::tree::Root;
+use crate::vault::entry::{ChunkRef, Entry};
+use crate::vault::pointer::Pointer;
+use crate::vault::tree::{Root, Subtree};
 
 /// Chunks per write to the index.
 const AT_ONCE: usize = 10_000;
 
+/// How often a node that is up gets to prove an interrupted upload's stripes. It may be busy.
+const PROOF_TRIES: usize = 3;
+
+fn is_readable(proved: &Proved) -> bool {
+    proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k())
+}
+
 impl Writer {
-    /// Deduplicates against the whole vault, including uploads that were never committed. With `everything`, reads the
-    /// vault's trees if the index is incomplete. Without it, only chunks already indexed count.
+    /// Deduplicates against the whole vault, including uploads that were never committed. With `everything`, first
+    /// reads the parts of the vault's trees that the catalog lacks. Without it, only chunks already indexed count.
     ///
     /// Uploads work without an index, so a local disk failure is not an error.
     pub async fn know_chunks(&mut self, everything: bool) -> Result<(), SessionError> {
-        let whole = match self.open_index().await? {
-            None => return Ok(()),
-            Some(whole) => whole,
-        };
-        self.prove_uncommitted().await;
-        if whole || !everything { Ok(()) } else { self.learn_all().await }
+        self.open_index().await?;
+        if everything { self.learn_all().await } else { Ok(()) }
     }
 
     /// Sets the zstd level, 1 to 19. Call it before preparing any file.
@@ -40,150 +48,201 @@ impl Writer {
     /// Like [`Writer::know_chunks`], but nodes must prove that they hold the chunks. Currently unreadable stripes may
     /// be lost, so their chunks are uploaded again if a local file still has them.
     pub async fn prove_chunks(&mut self) -> Result<(), SessionError> {
-        // The index misses stripes into which other devices have moved chunks.
-        self.forget_chunks();
         self.know_chunks(true).await?;
-        let Some(index) = self.upload.index() else { return Ok(()) };
-        self.upload.lost().extend(self.unreadable(&index.stripes()).await);
+        // The index may have gaps, and lacks the snapshots of other devices.
+        let trees = all_trees(&self.base.root, &self.base.snapshots);
+        let mut stripes = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
+        stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
+        for some in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
+            let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
+            self.count_as_lost(proved.into_iter().filter(|(_, it)| !is_readable(it)).map(|it| it.0).collect());
+        }
         Ok(())
     }
 
-    /// Stops counting on lost data in the index and in these `trees`, if nodes report any. Call it after
-    /// [`Writer::know_chunks`].
+    fn count_as_lost(&self, stripes: Vec<StripeId>) {
+        self.session.inner.fetcher.doubt(stripes.iter().copied());
+        self.upload.lost().extend(stripes);
+    }
+
+    /// Stops counting on lost data in the index and in these `trees`, if there is a sign of any. Call it after
+    /// [`Writer::know_chunks`]. From then on, the writer reads trees through the catalog.
     ///
     /// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
-    pub(crate) async fn avoid_lost(&self, trees: Vec<Root>) {
-        let session = &self.session;
-        if !session.cluster().misses_data(session.vault_id()).await {
+    pub(crate) async fn avoid_lost(&mut self, trees: Vec<Root>) {
+        self.upload.read_through_catalog();
+        let (session, k) = (&self.session, self.upload.scheme().k());
+        // Each silent node may have one shard. A stripe that nobody knows is taken to have the present scheme.
+        let lost = |MissingStripes { stripes, silent }| {
+            Vec::from_iter(stripes.into_iter().filter(|(_, it)| it.unwrap_or(k) > silent.len()).map(|it| it.0))
+        };
+        // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
+        let start = session.inner.with_rng(RngExt::random);
+        let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
+        let (is_reported, missing) = tokio::join!(
+            session.cluster().misses_data(session.vault_id()),
+            session.cluster().missing_among_present(&some)
+        );
+        let missing = lost(missing);
+        if !is_reported && missing.is_empty() {
             return;
         }
-        let mut known: BTreeSet<StripeId> = self.upload.index().iter().flat_map(|index| index.stripes()).collect();
-        let reader = session.reader(&self.base);
-        for tree in trees {
-            let mut all = Traversal::of(&session.inner.keys, tree, None);
-            while let Some(met) = all.next(&reader).await {
-                known.extend(met.pointer().and_then(|pointer| pointer.sealed().ok()).map(|at| at.stripe));
-            }
+        let trees = trees.into_iter().map(|tree| (Whose::Files, tree)).collect();
+        let survey = session.reader(&self.base).with_catalog().survey(trees).await;
+        if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
+            return self.count_as_lost(missing);
         }
-        let MissingStripes { stripes, silent } = session.cluster().missing_among(&Vec::from_iter(known)).await;
-        // Each silent node may have one shard. A stripe that nobody knows is taken to have the present scheme.
-        let lost =
-            stripes.into_iter().filter(|(_, lacking)| lacking.unwrap_or(self.upload.scheme().k()) > silent.len());
-        self.upload.lost().extend(lost.map(|(stripe, _)| stripe));
+        let mut known = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
+        known.extend(survey.footprint.stripes());
+        known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+        self.count_as_lost(lost(session.cluster().missing_among(&Vec::from_iter(known)).await));
     }
 
     /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
     pub(crate) async fn has_lost(&self, file: &Entry) -> bool {
-        if self.upload.lost().is_empty() {
-            return false;
-        }
-        let (keys, mut references) = (&self.session.inner.keys, References::of(file));
-        while let Ok(Some((chunk, _))) = references.next_new(&self.upload, keys, |_, _| false).await {
-            if self.upload.lost().has(&chunk) {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Stops counting on what an interrupted upload has stored, and nodes cannot prove. No verdict covers that.
-    async fn prove_uncommitted(&self) {
-        let Some(index) = self.upload.index() else { return };
-        let lost = self.unreadable(&Vec::from_iter(index.uncommitted())).await;
-        self.upload.lost().extend(lost.iter().copied());
-        if let Err(error) = index.erase(&lost) {
-            tracing::warn!(%error, "the index of chunks cannot be written");
-            self.forget_chunks();
-        }
-    }
-
-    async fn unreadable(&self, stripes: &[StripeId]) -> BTreeSet<StripeId> {
-        let is_there = |proved: &Proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k());
-        let mut lost = BTreeSet::new();
-        for some in stripes.chunks(ASKED_AT_ONCE) {
-            let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
-            lost.extend(proved.iter().filter(|(_, proved)| !is_there(proved)).map(|(stripe, _)| *stripe));
-        }
-        lost
-    }
-
-    /// Notes that a commit has followed all indexed chunks. After an error the next writer has them proved.
-    pub(super) fn chunks_are_committed(&self) {
-        if let Some(Err(error)) = self.upload.index().map(Index::set_committed) {
-            tracing::debug!(%error, "the index of chunks cannot be written");
-        }
-    }
-
-    /// Indexes every chunk that the vault's trees reference.
-    async fn learn_all(&self) -> Result<(), SessionError> {
-        let (keys, sweep) = (self.session.inner.keys.clone(), self.joined.sweep);
-        let (base, session) = (&self.base, &self.session);
-        let reader = session.reader(base);
-        let mut all = Traversal::of(&keys, base.root.clone(), None);
-        let (listed, _) = session.snapshots_that_are_listed(base).await?;
-        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept) || session.inherits(kept)) {
-            all.add(&kept.snapshot);
-        }
-        let (mut chunks, mut ended) = (Vec::new(), false);
-        while !ended {
-            match all.next(&reader).await {
-                Some(Visit::Chunk(_, chunk)) => {
-                    let at = chunk.pointer.sealed().map_err(VaultError::from)?;
-                    chunks.push((chunk, at));
-                }
-                Some(Visit::Object(_) | Visit::Entry) => {}
-                // Chunks below an unreadable part will be uploaded again.
-                Some(Visit::Wrong(part)) => tracing::debug!(error = %part.why, "cannot index a part of the vault"),
-                None => ended = true,
-            }
-            if chunks.len() >= AT_ONCE || ended {
-                let Some(index) = self.upload.index() else { return Ok(()) };
-                let written = index.add(std::mem::take(&mut chunks).into_iter());
-                if let Err(error) = written.and_then(|()| if ended { index.set_whole(sweep) } else { Ok(()) }) {
-                    tracing::warn!(%error, "the index of chunks cannot be written");
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Opens or creates the index for the newest sweep. Returns whether it is complete; `None` if it is unusable.
-    async fn open_index(&self) -> Result<Option<bool>, SessionError> {
-        let inner = self.session.inner.clone();
-        let (path, keys, sweep) = (self.seat.chunks(), inner.keys.clone(), self.joined.sweep);
-        let about = Index::about(&path, &keys);
-        let newer = match about {
-            Some(about) if about.sweep != sweep => match self.session.sweep_of(sweep).await {
-                Ok(list) => Some((About { sweep, ..about }, list)),
-                Err(error) => {
-                    tracing::debug!(%error, "the newest sweep cannot be read: discarding the chunk index");
-                    None
-                }
-            },
-            _ => None,
+        let (keys, lost, mut has_lost) = (&self.session.inner.keys, self.upload.lost(), false);
+        let mut references = References::of(file);
+        // A lost list is passed over, and not read.
+        let mut note = |item: &ChunkRef, _| {
+            has_lost |= lost.has(item);
+            has_lost
         };
-        let fits = about.is_some_and(|about| about.sweep == sweep || newer.is_some());
-        let opened = inner.executor.run(move || match fits {
-            true => Index::open(&path, &keys, newer),
-            false => Index::begin(&path, &keys, About { sweep, whole: false }),
+        while !lost.is_empty() && matches!(references.next_new(&self.upload, keys, &mut note).await, Ok(Some(_))) {}
+        has_lost
+    }
+
+    /// Opens the index for the newest sweep. Returns the stripes of interrupted uploads that the nodes have proved.
+    pub(in crate::session) async fn open_index(&mut self) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
+        self.upload.write_to_catalog();
+        if self.upload.index().is_some() {
+            return Ok(BTreeMap::new());
+        }
+        let (session, sweep) = (self.session.clone(), self.joined.sweep);
+        let list = if sweep.0 == 0 { None } else { Some(session.sweep_of(sweep).await) };
+        let list = list.and_then(|list| {
+            list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
         });
-        match opened.await? {
-            Ok(index) => {
-                self.upload.use_index(index);
-                Ok(Some(fits && about.is_some_and(|about| about.whole)))
-            }
-            Err(error) => {
-                tracing::warn!(%error, "the index of chunks cannot be used");
-                Ok(None)
-            }
+        let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
+        let owner = owner.inspect_err(|error| tracing::warn!(%error, "the index of chunks cannot be used")).ok();
+        let catalog = session.inner.fetcher.catalog().clone();
+        let opened = session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(sweep, list))).await?;
+        let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
+        self.upload.use_index(index.clone());
+        Ok(adopt_uncommitted(&session, &index).await)
+    }
+
+    /// Notes that a commit has followed all chunks that this writer has indexed.
+    pub(super) async fn chunks_are_committed(&self) {
+        if let Some(index) = self.upload.index().cloned() {
+            // Without it, the next writer has them proved.
+            let _ = self.session.inner.executor.run(move || index.set_committed()).await;
         }
     }
 
-    /// Deletes the chunk indexes, because chunks have moved.
-    pub(in crate::session) fn forget_chunks(&self) {
-        if let Err(error) = self.seat.forget_chunks() {
-            tracing::warn!(%error, "the index of chunks cannot be removed");
+    /// Indexes the chunks of the vault's trees that are new to this device.
+    fn learn_all(&mut self) -> BoxFuture<'_, Result<(), SessionError>> {
+        Box::pin(async move {
+            let Some(index) = self.upload.index().cloned() else { return Ok(()) };
+            let (base, session) = (&self.base, &self.session);
+            let (listed, _) = session.snapshots_that_are_listed(base).await?;
+            let trusted = listed.iter().filter(|it| it.by.is_none() || session.trusts(it) || session.inherits(it));
+            let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
+            let basis = base.sweep.map_or(Basis::Unknown, Basis::Needed);
+            let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
+            if learner.learn(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
+                self.upload.indexes_all(true);
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Has the nodes prove what interrupted uploads have stored, as no verdict covers that. Returns what they proved.
+async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeId, Proved> {
+    let mut adopted = BTreeMap::new();
+    for some in Vec::from_iter(index.uncommitted()).chunks(ASKED_AT_ONCE) {
+        let mut open = some.to_vec();
+        for _ in 0..PROOF_TRIES {
+            let mut silent = BTreeSet::new();
+            adopted
+                .extend(session.cluster().prove(&open, &mut silent).await.into_iter().filter(|it| is_readable(&it.1)));
+            open.retain(|stripe| !adopted.contains_key(stripe));
+            if silent.is_empty() {
+                index.erase(&open);
+            }
+            // The stripes of absent nodes stay in the index for a later writer.
+            if open.is_empty() || silent.iter().all(|node| session.cluster().is_away(node)) {
+                break;
+            }
         }
+    }
+    index.adopt(adopted.keys().copied());
+    adopted
+}
+
+/// Enters trees into the index. It skips what the index covers, so an interrupted run loses little.
+struct Learner<'a> {
+    session: &'a Session,
+    reader: Reader,
+    index: Arc<Index>,
+    basis: Basis,
+}
+
+impl Learner<'_> {
+    /// Returns whether the index covers these trees now.
+    async fn learn(&self, trees: Trees) -> Result<bool, SessionError> {
+        let mut upper = self.traversal(trees).above_parts();
+        let (mut is_whole, objects) = self.enter(&mut upper).await?;
+        let mut parts = stream::iter(upper.into_parts()).map(|part| self.learn_part(part)).buffered(PARTS);
+        while let Some(has_part) = parts.next().await {
+            is_whole &= has_part?;
+        }
+        self.add(Vec::new(), if is_whole { objects } else { Vec::new() }).await?;
+        let index = self.index.clone();
+        self.session.inner.executor.run(move || index.settle()).await?;
+        Ok(is_whole)
+    }
+
+    fn learn_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
+        Box::pin(async move {
+            self.reader.gather(&part).await;
+            let (is_whole, objects) = self.enter(&mut self.traversal(vec![(whose, Some(part))])).await?;
+            self.add(Vec::new(), if is_whole { objects } else { Vec::new() }).await?;
+            Ok(is_whole)
+        })
+    }
+
+    fn traversal(&self, trees: Trees) -> Traversal<'_> {
+        Traversal::over(self.reader.keys(), trees).skipping(|object| self.index.covers(object))
+    }
+
+    /// Enters the chunks that it meets. Returns whether all could be read, and the objects that led to them.
+    async fn enter(&self, traversal: &mut Traversal<'_>) -> Result<(bool, Vec<Pointer>), SessionError> {
+        let (mut is_whole, mut objects, mut chunks) = (true, Vec::new(), Vec::new());
+        while let Some(met) = traversal.next(&self.reader).await {
+            match (met.place(), met) {
+                (Some(at), Visit::Chunk(_, chunk)) => chunks.push((chunk, at)),
+                (Some(at), Visit::Object(_)) => objects.push(at),
+                // Chunks below an unreadable part will be uploaded again.
+                (_, Visit::Wrong(part)) => {
+                    tracing::debug!(error = %part.why, "cannot index a part of the vault");
+                    is_whole = false;
+                }
+                _ => {}
+            }
+            if chunks.len() >= AT_ONCE {
+                is_whole &= self.add(std::mem::take(&mut chunks), Vec::new()).await?;
+            }
+        }
+        Ok((self.add(chunks, Vec::new()).await? && is_whole, objects))
+    }
+
+    /// Returns whether the index has taken them.
+    async fn add(&self, mut chunks: Vec<(ChunkRef, Pointer)>, covered: Vec<Pointer>) -> Result<bool, SessionError> {
+        if chunks.is_empty() && covered.is_empty() {
+            return Ok(true);
+        }
+        let (index, basis) = (self.index.clone(), self.basis);
+        Ok(self.session.inner.executor.run(move || index.add(basis, &mut chunks, &covered)).await?)
     }
 }

@@ -52,6 +52,8 @@ pub(in crate::session) struct Intake<R> {
     held: Held,
     /// Bytes held since the last cut.
     filled: usize,
+    /// Bytes of the start, until a part has counted them.
+    uncounted: usize,
     skip_zeros: fn(&mut R, usize, usize) -> io::Result<usize>,
     zeros: ZerosId,
 }
@@ -89,6 +91,7 @@ pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io:
         keys: keys.clone(),
         held: Held::Head(head),
         filled,
+        uncounted: filled,
         skip_zeros: |_, _, _| Ok(0),
         zeros: ZerosId::default(),
     })))
@@ -101,9 +104,10 @@ impl<R: Holes> Intake<R> {
 }
 
 impl<R: Read> Intake<R> {
-    /// Bytes read but not yet returned in a part.
-    pub(super) fn ahead(&self) -> usize {
-        self.filled
+    /// Drops the start, and goes on at a cut to which `seek` moves the source.
+    pub(super) fn restart(&mut self, seek: impl FnOnce(&mut R) -> io::Result<()>) -> io::Result<()> {
+        (self.held, self.filled, self.uncounted) = (Held::Buffer(POOL.take(BUFFER)), 0, 0);
+        seek(&mut self.source)
     }
 
     /// Reads until the buffer is full or the source ends. After the last part there are only empty ones.
@@ -125,7 +129,7 @@ impl<R: Read> Intake<R> {
             Held::Buffer(buffer) => buffer,
             Held::Nothing => return Ok(Part { last: true, ..Part::default() }),
         };
-        let (mut cuts, mut from, mut read, mut last) = (Vec::new(), 0, 0, false);
+        let (mut cuts, mut from, mut read, mut last) = (Vec::new(), 0, std::mem::take(&mut self.uncounted), false);
         if is_first {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
             from = CHUNK_FIRST;
@@ -207,7 +211,7 @@ mod tests {
                 }
                 Begun::More(intake) => intake,
             };
-            let (chunker, mut ahead, mut read) = (Chunker::new(keys.chunking_seed()), bytes, intake.ahead());
+            let (chunker, mut ahead, mut read) = (Chunker::new(keys.chunking_seed()), bytes, 0);
             let mut first = Some(CHUNK_FIRST);
             loop {
                 let part = intake.next().unwrap();

@@ -1,6 +1,6 @@
 //! Seals an upload's chunks on many threads, and skips those that the vault has.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::Read;
 use std::sync::{Arc, OnceLock};
 
@@ -10,12 +10,12 @@ use potluck_proto::transport::Executor;
 
 use super::intake::{self, Begun, Intake, Named};
 use crate::session::SessionError;
-use crate::session::local::index::{Index, LostStripes};
+use crate::session::local::catalog::chunks::Index;
 use crate::vault::VaultError;
 use crate::vault::content::inline_file;
 use crate::vault::entry::{ChunkRef, Entry};
 use crate::vault::keys::VaultKeys;
-use crate::vault::pointer::PendingPointer;
+use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
 
 /// Most chunks remembered for deduplication: about 10 MiB of memory, covering 32 GiB of files.
@@ -24,13 +24,35 @@ const KNOWN: usize = 1 << 16;
 /// Most idle sealers kept for reuse.
 const SEALERS: usize = 8;
 
+/// Stripes that cannot be read. A writer stores their chunks again, even if the index or an older version has them.
+#[derive(Default)]
+pub(in crate::session) struct LostStripes(Mutex<HashSet<StripeId>>);
+
+impl LostStripes {
+    pub(in crate::session) fn extend(&self, stripes: impl IntoIterator<Item = StripeId>) {
+        self.0.lock().extend(stripes);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    pub(super) fn contains(&self, stripe: &StripeId) -> bool {
+        self.0.lock().contains(stripe)
+    }
+
+    pub(super) fn has(&self, chunk: &ChunkRef) -> bool {
+        matches!(&chunk.pointer.stripe, StripeRef::Sealed(stripe) if self.contains(stripe))
+    }
+}
+
 /// Seals chunks on the executor's threads.
 pub(super) struct Sealers {
     pub(super) keys: VaultKeys,
     pub(super) idle: Mutex<Vec<Sealer>>,
     pub(super) known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
     /// The vault's other chunks, if the caller enabled the index.
-    pub(super) index: OnceLock<Index>,
+    pub(super) index: OnceLock<Arc<Index>>,
     pub(super) lost: LostStripes,
     /// The zstd level, if it is not the default.
     pub(super) level: OnceLock<i32>,
@@ -45,11 +67,16 @@ pub(in crate::session) enum Sealed {
 
 impl Sealers {
     pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
-        let known = self.known.lock().get(id).copied();
-        match known {
-            Some((pointer, size)) => Some(ChunkRef { id: *id, size, pointer }),
-            None => self.index.get()?.find(id).filter(|chunk| !self.lost.has(chunk)),
-        }
+        self.remembered(id).or_else(|| self.index.get()?.find(id, &|stripe| !self.lost.contains(stripe)))
+    }
+
+    /// The same among the chunks that this upload has met a moment ago.
+    pub(super) fn just_known(&self, id: &ChunkId) -> Option<ChunkRef> {
+        self.remembered(id).or_else(|| self.index.get()?.find_recent(id, &|stripe| !self.lost.contains(stripe)))
+    }
+
+    pub(super) fn remembered(&self, id: &ChunkId) -> Option<ChunkRef> {
+        self.known.lock().get(id).map(|&(pointer, size)| ChunkRef { id: *id, size, pointer })
     }
 
     pub(super) fn remember(&self, chunk: &ChunkRef) {
@@ -85,19 +112,10 @@ impl Sealers {
         }
     }
 
-    /// Indexes the chunks of a stripe that has been stored.
-    pub(super) fn placed(&self, stripe: StripeId, chunks: Vec<ChunkRef>) {
-        let Some(index) = self.index.get() else { return };
-        let placed = chunks.into_iter().filter_map(|chunk| {
-            let at = chunk.pointer.resolve(|_| Some(stripe)).ok()?;
-            Some((chunk, at))
-        });
-        if let Err(error) = index.add(placed) {
-            tracing::warn!(%error, "the index of chunks cannot be written: some may be uploaded again later");
-        }
-    }
-
-    fn with_sealer<T>(&self, work: impl FnOnce(&mut Sealer) -> Result<T, SealError>) -> Result<T, SealError> {
+    pub(super) fn with_sealer<T>(
+        &self,
+        work: impl FnOnce(&mut Sealer) -> Result<T, SealError>,
+    ) -> Result<T, SealError> {
         let idle = self.idle.lock().pop();
         let mut sealer = match idle {
             Some(sealer) => sealer,
@@ -120,6 +138,13 @@ pub(in crate::session) enum Prepared<R> {
     Single(Sealed, usize),
     /// There is more.
     Longer(Box<Intake<R>>),
+}
+
+impl<R> Prepared<R> {
+    /// Its entry, if it is short enough to lie there.
+    pub(super) fn inline(&self) -> Option<&Entry> {
+        if let Self::Inline(entry) = self { Some(entry) } else { None }
+    }
 }
 
 /// Starts reading files concurrently.

@@ -9,16 +9,20 @@ use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::DeviceId;
 
 use super::outcome::Stored;
+use super::unfinished::Taken;
 use super::writer::{HELD_BACK, Preparing, Writer};
 use crate::session::history::merging::{guest_folder, guest_of, tombstones};
 use crate::session::read::holes::{Holes, ZerosId};
 use crate::session::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
-use crate::vault::content::{Piece, Pieces};
+use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{self, Change, Root};
 use crate::vault::{VaultError, seal, unwritable};
+
+/// Most chunk references that a draft holds before it stores their lists. They take 12 MB.
+const UNLISTED: usize = 100_000;
 
 /// A snapshot of a vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -183,14 +187,22 @@ pub struct Draft {
     files: Root,
     /// Changes that are not in the tree yet, in order.
     changes: Vec<Change>,
+    /// The chunks of the large files among them, by position, and the number of their references.
+    unlisted: (Vec<(usize, ContentBuilder)>, usize),
 }
 
 impl Draft {
     /// Starts from the files of an earlier snapshot.
     #[must_use]
     pub fn after(parent: Option<&Snapshot>) -> Self {
-        Self { files: parent.and_then(|parent| parent.files.clone()), changes: Vec::new() }
+        Self { files: parent.and_then(|parent| parent.files.clone()), ..Self::default() }
     }
+}
+
+fn check_attributes(key: &[u8], entry: &Entry) -> Result<(), VaultError> {
+    Attributes::of(entry)
+        .map(drop)
+        .map_err(|source| VaultError::Entry { path: String::from_utf8_lossy(key).into(), source })
 }
 
 impl Writer {
@@ -208,15 +220,40 @@ impl Writer {
 
     /// Sets or removes an entry in a draft. Keys must come in order.
     pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
-        if let Some(Err(source)) = entry.as_ref().map(Attributes::of) {
-            return Err(VaultError::Entry { path: String::from_utf8_lossy(&key).into(), source }.into());
-        }
+        entry.iter().try_for_each(|entry| check_attributes(&key, entry))?;
         draft.changes.push((key, entry));
-        if draft.changes.len() >= HELD_BACK { self.fold_draft(draft).await } else { Ok(()) }
+        let is_full = draft.changes.len() >= HELD_BACK || draft.unlisted.1 >= UNLISTED;
+        if is_full { self.fold_draft(draft).await } else { Ok(()) }
+    }
+
+    /// Like [`Writer::draw`], for an `entry` that is to get the content of a `file`.
+    ///
+    /// A chunk list names the stripes of its chunks, and so ends the open one. That is why the lists wait for the tree.
+    pub(crate) async fn draw_file(
+        &mut self,
+        draft: &mut Draft,
+        key: Bytes,
+        mut entry: Entry,
+        file: Taken,
+    ) -> Result<(), SessionError> {
+        match file {
+            Taken::Chunks(content) if content.unlisted() > 0 => {
+                check_attributes(&key, &entry)?;
+                draft.unlisted.1 += content.unlisted();
+                draft.unlisted.0.push((draft.changes.len(), content));
+            }
+            file => self.fill_in(&mut entry, file).await?,
+        }
+        self.draw(draft, key, Some(entry)).await
     }
 
     async fn fold_draft(&mut self, draft: &mut Draft) -> Result<(), SessionError> {
-        let (keys, changes) = (self.session.inner.keys.clone(), std::mem::take(&mut draft.changes));
+        let (keys, mut changes) = (self.session.inner.keys.clone(), std::mem::take(&mut draft.changes));
+        for (position, content) in std::mem::take(&mut draft.unlisted).0 {
+            if let Some((_, Some(entry))) = changes.get_mut(position) {
+                self.fill_in(entry, Taken::Chunks(content)).await?;
+            }
+        }
         draft.files = tree::apply(&mut self.upload, &keys, &draft.files, changes).await?;
         Ok(())
     }

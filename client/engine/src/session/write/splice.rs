@@ -7,6 +7,7 @@ use std::io::{self, Cursor, Read};
 use std::ops::Range;
 
 use bytes::Bytes;
+use potluck_proto::id::StripeId;
 
 use super::writer::Writer;
 use crate::session::read::holes::Holes;
@@ -88,6 +89,8 @@ struct Splice<'a, 'b> {
     run: Run,
     progress: &'a Progress,
     salvage: &'a mut Salvage<'b>,
+    /// The last stripe about which the nodes were asked, and whether they lack it.
+    asked: Option<(StripeId, bool)>,
 }
 
 impl Writer {
@@ -112,7 +115,8 @@ impl Writer {
         replaces: Option<&Entry>,
         progress: &Progress,
     ) -> Result<(u64, Content), SessionError> {
-        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage };
+        let mut splice =
+            Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
         for span in spans {
             match span {
                 Span::Stored(range) => splice.keep(former, range).await?,
@@ -134,7 +138,8 @@ impl Writer {
     /// The size and content of a file that is made of ranges of present files.
     pub(super) async fn join(&mut self, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
         let (progress, salvage) = (&Progress::default(), &mut Salvage::default());
-        let mut splice = Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage };
+        let mut splice =
+            Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
         for (entry, range) in parts {
             match &entry.content {
                 Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
@@ -160,8 +165,11 @@ impl Splice<'_, '_> {
         let inner = self.writer.session.inner.clone();
         let (mut pieces, mut left) = (Pieces::new(former.entry, range.clone()), range.end - range.start);
         while left > 0 {
-            let list =
-                if former.is_alive { pieces.next_list(&self.writer.upload, &inner.keys).await } else { Ok(None) };
+            let list = if former.is_alive && !self.salvage.accepts_loss {
+                pieces.next_list(&self.writer.upload, &inner.keys).await
+            } else {
+                Ok(None)
+            };
             let piece = match list {
                 Ok(Some((list, depth))) => {
                     left -= list.size;
@@ -199,7 +207,7 @@ impl Splice<'_, '_> {
         let (is_alive, chunk) = (is_alive || moved.is_some(), moved.unwrap_or(chunk));
         let inner = self.writer.session.inner.clone();
         let grows = is_last && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
-        if is_alive && (to - from) as u64 == chunk.size && !grows {
+        if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_given_up(&chunk).await {
             return self.reuse(chunk, 0).await;
         }
         if self.run.fetched >= FETCHED_LIMIT {
@@ -210,6 +218,16 @@ impl Splice<'_, '_> {
             Err(error) => self.give_up(error, is_alive, (to - from) as u64)?,
         }
         Ok(())
+    }
+
+    /// Whether the user accepts losses, and the nodes lack this chunk's stripe. Kept, it would spoil the new version.
+    async fn is_given_up(&mut self, chunk: &ChunkRef) -> bool {
+        let Some(at) = chunk.pointer.sealed().ok().filter(|_| self.salvage.accepts_loss) else { return false };
+        if self.asked.is_none_or(|(stripe, _)| stripe != at.stripe) {
+            let missing = self.writer.session.cluster().missing_among(&[at.stripe]).await;
+            self.asked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
+        }
+        self.asked.is_some_and(|(_, is_missing)| is_missing)
     }
 
     /// Puts zeros in the place of bytes that cannot be read, or fails.

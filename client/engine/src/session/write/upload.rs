@@ -6,7 +6,7 @@
 //! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
 //! file size and network speed. Nothing here makes data visible.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,20 +15,24 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
 use potluck_proto::sync::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::Instant;
 
+use super::chunks::Chunks;
 use super::destination::Destination;
 use super::intake::Named;
 use super::outcome::Stored;
 use super::quota::Allowance;
-use super::sealers::{Prepared, Preparer, Sealed, Sealers};
+use super::recording::{Contents, Recording};
+use super::sealers::{LostStripes, Prepared, Preparer, Sealed, Sealers};
 use crate::cluster::Placed;
-use crate::session::local::index::{Index, LostStripes};
+use crate::session::local::catalog::chunks::Index;
+use crate::session::read::fetch::Source;
 use crate::session::{Progress, SessionError};
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
-use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed};
+use crate::vault::pack::{self, OpenStripe, Packer, Placed as Packed, SealedStripe};
 use crate::vault::pointer::{PendingPointer, Pointer, StripeRef, Unsealed};
 use crate::vault::seal::{self, ReadyChunk, Sealer};
 use crate::vault::tree::NodeCache;
@@ -126,8 +130,8 @@ struct Lane {
     /// A stripe is closed once it has this many bytes of data.
     full: usize,
     packer: Packer,
-    /// Chunks of files in the open stripe.
-    packed: Vec<ChunkRef>,
+    /// What the catalog is to hear of the open stripe.
+    contents: Contents,
 }
 
 /// Selects a lane.
@@ -157,17 +161,23 @@ pub(in crate::session) struct Upload {
     reported: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: Allowance,
+    recording: Recording,
+    /// Where it reads trees.
+    source: Source,
 }
 
 /// A batch of chunks being sealed.
 pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
+
+/// A chunk being fetched and sealed for another stripe.
+pub(in crate::session) type Moving = JoinHandle<Result<ReadyChunk, SessionError>>;
 
 impl Upload {
     pub(super) fn new(destination: Destination, writer: pack::Writer, scheme: Scheme) -> Result<Self, SessionError> {
         let keys = destination.keys.clone();
         let schemes = [scheme, pack::spine_scheme(scheme)];
         let [data, spine] = Packer::pair(schemes[0], schemes[1]);
-        let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, packed: Vec::new() };
+        let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, contents: Contents::default() };
         Ok(Self {
             writer,
             data: lane(schemes[0], data),
@@ -189,13 +199,30 @@ impl Upload {
             tasks: JoinSet::new(),
             reported: 0,
             allowance: Allowance::Unknown,
+            recording: Recording::Off,
+            source: Source::Cluster,
             destination: Arc::new(destination),
         })
     }
 
     /// Looks chunks up in an index, and keeps it up to date.
-    pub(super) fn use_index(&self, index: Index) {
+    pub(super) fn use_index(&self, index: Arc<Index>) {
         let _ = self.sealers.index.set(index);
+    }
+
+    /// Enters the further stripes and their objects into the catalog. A short command does without that.
+    pub(in crate::session) fn write_to_catalog(&mut self) {
+        self.recording = self.recording.max(Recording::On);
+    }
+
+    /// Says whether the index has the chunks of all trees on which this upload builds.
+    pub(super) fn indexes_all(&mut self, all: bool) {
+        self.recording = if all { Recording::Covering } else { self.recording.min(Recording::On) };
+    }
+
+    /// See [`Source::Catalog`].
+    pub(in crate::session) fn read_through_catalog(&mut self) {
+        self.source = Source::Catalog;
     }
 
     /// Sets the zstd level. Only the first call counts, and only before the first file.
@@ -208,7 +235,7 @@ impl Upload {
         self.allowance = Allowance::Any;
     }
 
-    pub(super) fn index(&self) -> Option<&Index> {
+    pub(super) fn index(&self) -> Option<&Arc<Index>> {
         self.sealers.index.get()
     }
 
@@ -227,22 +254,36 @@ impl Upload {
         old: Option<&Entry>,
         progress: &Progress,
     ) -> Result<(Entry, Stored), SessionError> {
+        self.admit(source.inline(), old, progress).await?;
         if let Prepared::Inline(entry) = source {
-            if old.is_none_or(|old| old.content != entry.content) {
-                self.make_room(entry.size).await?;
-            }
-            Progress::add(&progress.bytes_read, entry.size);
-            Progress::add(&progress.bytes_new, entry.size);
             let stored = Stored { size: entry.size, chunks: 0, new_bytes: entry.size };
             return Ok((entry, stored));
-        }
-        if let Some(old) = old {
-            self.recognise(old).await?;
         }
         let mut file = ContentBuilder::new();
         let stored = self.append(source, &mut file, progress).await?;
         let (size, content) = file.finish(self).await?;
         Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, Stored { size, ..stored }))
+    }
+
+    /// Charges an `inline` file. For any other, remembers the chunks of its `old` version.
+    pub(super) async fn admit(
+        &mut self,
+        inline: Option<&Entry>,
+        old: Option<&Entry>,
+        progress: &Progress,
+    ) -> Result<(), SessionError> {
+        match (inline, old) {
+            (Some(entry), _) => {
+                if old.is_none_or(|old| old.content != entry.content) {
+                    self.make_room(entry.size).await?;
+                }
+                Progress::add(&progress.bytes_read, entry.size);
+                Progress::add(&progress.bytes_new, entry.size);
+            }
+            (_, Some(old)) => self.recognise(old).await,
+            (_, None) => {}
+        }
+        Ok(())
     }
 
     /// Uploads a source as the next chunks of a file.
@@ -252,48 +293,53 @@ impl Upload {
         file: &mut ContentBuilder,
         progress: &Progress,
     ) -> Result<Stored, SessionError> {
-        let head = match &source {
-            Prepared::Inline(entry) => entry.size as usize,
-            Prepared::Single(_, length) => *length,
-            Prepared::Longer(intake) => intake.ahead(),
-        };
-        Progress::add(&progress.bytes_read, head as u64);
-        let (mut stored, mut sealing) = (Stored::default(), VecDeque::new());
-        match source {
+        let mut chunks = Chunks::default();
+        std::mem::swap(&mut chunks.content, file);
+        let appended = self.append_until(source, &mut chunks, None, progress).await;
+        *file = chunks.content;
+        appended.map(|_| chunks.stored)
+    }
+
+    /// The same, but it pauses soon after `until`, and returns the rest of the source.
+    pub(super) async fn append_until<R: Read + Send + 'static>(
+        &mut self,
+        source: Prepared<R>,
+        file: &mut Chunks,
+        until: Option<Instant>,
+        progress: &Progress,
+    ) -> Result<Option<Prepared<R>>, SessionError> {
+        let mut intake = match source {
             Prepared::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
-            Prepared::Single(chunk, _) => {
-                let chunk = self.pack_new(chunk, &mut stored, progress).await?;
-                file.push_ref(self, chunk).await?;
-                self.report(progress);
+            Prepared::Single(chunk, length) => {
+                Progress::add(&progress.bytes_read, length as u64);
+                return self.pack_all(vec![chunk], file, progress).await.map(|()| None);
             }
-            Prepared::Longer(mut intake) => loop {
-                let next = move || {
-                    let part = intake.next();
-                    (intake, part)
-                };
-                let part;
-                (intake, part) = self.destination.executor.run(next).await?;
-                let part = part.map_err(SessionError::Source)?;
-                Progress::add(&progress.bytes_read, part.read as u64);
-                sealing.push_back(self.begin_sealing(part.chunks));
-                while sealing.len() >= SEALING {
-                    self.pack_next(&mut sealing, file, &mut stored, progress).await?;
-                }
-                if part.last {
-                    break;
-                }
-            },
+            Prepared::Longer(intake) => intake,
+        };
+        let mut sealing = VecDeque::new();
+        loop {
+            let part;
+            (part, intake) = self.destination.executor.run(move || (intake.next(), intake)).await?;
+            let part = part.map_err(SessionError::Source)?;
+            Progress::add(&progress.bytes_read, part.read as u64);
+            sealing.push_back(self.begin_sealing(part.chunks));
+            let pauses = part.last || until.is_some_and(|until| Instant::now() >= until);
+            while (pauses || sealing.len() >= SEALING)
+                && let Some(next) = sealing.pop_front()
+            {
+                let sealed = next.await.map_err(|error| SessionError::Internal(error.to_string()))??;
+                self.pack_all(sealed, file, progress).await?;
+            }
+            if pauses {
+                return Ok((!part.last).then_some(Prepared::Longer(intake)));
+            }
         }
-        while !sealing.is_empty() {
-            self.pack_next(&mut sealing, file, &mut stored, progress).await?;
-        }
-        Ok(stored)
     }
 
     /// Remembers the chunks of an older version.
-    async fn recognise(&mut self, old: &Entry) -> Result<(), SessionError> {
+    async fn recognise(&mut self, old: &Entry) {
         if matches!(old.content, Content::Inline(_)) {
-            return Ok(());
+            return;
         }
         let keys = self.destination.keys.clone();
         let mut pieces = Pieces::whole(old);
@@ -309,7 +355,6 @@ impl Upload {
                 }
             }
         }
-        Ok(())
     }
 
     /// Uploads a few bytes as one chunk.
@@ -334,28 +379,55 @@ impl Upload {
     }
 
     /// Starts fetching a chunk and resealing it for another stripe.
-    pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Sealing {
+    pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Moving {
         let (destination, sealers) = (self.destination.clone(), self.sealers.clone());
         tokio::spawn(async move {
-            let named = Named { id: chunk.id, plain: destination.fetcher.chunk(&chunk).await? };
-            let sealed = destination.executor.run(move || sealers.seal(vec![named])).await?;
+            let plain = destination.fetcher.chunk(&chunk).await?;
+            let sealed =
+                destination.executor.run(move || sealers.with_sealer(|it| it.seal_chunk(chunk.id, plain))).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
         })
     }
 
-    /// Packs the oldest batch.
-    async fn pack_next(
+    /// A copy of a chunk that this upload has stored, or that lies in one of these stripes.
+    pub(in crate::session) fn copy_of(
         &mut self,
-        sealing: &mut VecDeque<Sealing>,
-        file: &mut ContentBuilder,
-        stored: &mut Stored,
+        chunk: &ChunkRef,
+        stripes: &HashSet<StripeId>,
+    ) -> Option<PendingPointer> {
+        let indexed = || self.index().filter(|_| !stripes.is_empty())?.find(&chunk.id, &|it| stripes.contains(it));
+        let own = self.sealers.remembered(&chunk.id).filter(|it| matches!(it.pointer.stripe, StripeRef::Open(_)));
+        let copy = own.or_else(indexed).filter(|copy| copy.size == chunk.size)?;
+        self.doubted |= self.swept;
+        Some(copy.pointer)
+    }
+
+    /// Packs a chunk that has moved, whatever other copies the vault has.
+    pub(in crate::session) async fn pack_moved(
+        &mut self,
+        chunk: &ReadyChunk,
+        progress: &Progress,
+    ) -> Result<PendingPointer, SessionError> {
+        Progress::add(&progress.bytes_new, chunk.stored_len() as u64);
+        Progress::add(&progress.bytes_stored, chunk.stored_len() as u64);
+        Ok(self.pack(chunk).await?.pointer)
+    }
+
+    /// The chunk with this id, if the vault has it.
+    pub(super) fn reuse(&mut self, id: &ChunkId) -> Option<ChunkRef> {
+        self.sealers.known(id).inspect(|_| self.doubted |= self.swept)
+    }
+
+    /// Packs the next chunks of a file.
+    async fn pack_all(
+        &mut self,
+        sealed: Vec<Sealed>,
+        file: &mut Chunks,
         progress: &Progress,
     ) -> Result<(), SessionError> {
-        let Some(next) = sealing.pop_front() else { return Ok(()) };
-        let sealed = next.await.map_err(|error| SessionError::Internal(error.to_string()))??;
         for chunk in sealed {
-            let chunk = self.pack_new(chunk, stored, progress).await?;
-            file.push_ref(self, chunk).await?;
+            let chunk = self.pack_new(chunk, &mut file.stored, progress).await?;
+            file.push(self, chunk).await?;
         }
         self.report(progress);
         Ok(())
@@ -377,7 +449,7 @@ impl Upload {
             Sealed::New(new) => new,
         };
         // An equal chunk may have been packed since this one was sealed.
-        if let Some(known) = self.sealers.known(&new.id) {
+        if let Some(known) = self.sealers.just_known(&new.id) {
             self.doubted |= self.swept;
             return Ok(known);
         }
@@ -421,7 +493,7 @@ impl Upload {
         let chunk = ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer };
         self.sealers.remember(&chunk);
         if self.index().is_some() {
-            self.data.packed.push(chunk.clone());
+            self.data.contents.chunks.push(chunk.clone());
         }
         Ok(chunk)
     }
@@ -455,15 +527,16 @@ impl Upload {
         let room = self.budget.clone().acquire_many_owned(units).await.map_err(ended)?;
         let lane = self.lane(kept);
         let Some(open) = lane.packer.close() else { return Ok(()) };
-        let packed = std::mem::take(&mut lane.packed);
+        let contents = std::mem::take(&mut lane.contents);
         self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
         let (destination, writer, board) = (self.destination.clone(), self.writer.clone(), self.board.clone());
-        let sealers = self.sealers.clone();
+        let (index, recording) = (self.index().cloned(), self.recording);
         self.tasks.spawn(async move {
-            let result = place(&destination, writer, (open, len), &board, (turn, room)).await;
-            let result = result.map(|stripe| sealers.placed(stripe, packed));
+            let record = |stripe| recording.record(&destination, index, stripe, contents);
+            let result = place(&destination, writer, (open, len), &board, record).await;
+            drop((turn, room));
             board.change(|fates| {
                 fates.pending -= 1;
                 if let Err(error) = result {
@@ -526,9 +599,11 @@ impl Upload {
 
     /// Puts an unencrypted stripe, which nodes can read.
     pub(in crate::session) async fn put_plain(&self, data: Vec<u8>) -> Result<StripeId, SessionError> {
-        // Very long contents fit only in a data stripe.
-        let lane = [&self.spine, &self.data].into_iter().find(|lane| data.len() <= lane.full);
-        let scheme = lane.ok_or(SessionError::TooManyStripes)?.scheme;
+        if data.len() > DATA_LIMIT {
+            return Err(SessionError::TooManyStripes);
+        }
+        // Very long contents would take too much memory with the spine's parity.
+        let scheme = if data.len() <= self.spine.full { self.spine.scheme } else { self.data.scheme };
         let (writer, now) = (self.writer.clone(), (self.destination.clock)());
         let sweep = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
@@ -568,14 +643,14 @@ fn full_at(scheme: Scheme) -> usize {
     most - most % (most.next_power_of_two() / 16)
 }
 
-/// Codes a stripe and puts it on the ring.
-async fn place(
+/// Codes a stripe and puts it on the ring. It counts as sent once it is recorded too.
+async fn place<F: Future<Output = Result<(), SessionError>>>(
     destination: &Destination,
     writer: pack::Writer,
     (open, len): (OpenStripe, usize),
     board: &Board,
-    _held: (OwnedSemaphorePermit, OwnedSemaphorePermit),
-) -> Result<StripeId, SessionError> {
+    record: impl FnOnce(SealedStripe) -> F,
+) -> Result<(), SessionError> {
     let (now, sweep) = ((destination.clock)(), writer.born);
     let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
@@ -584,6 +659,7 @@ async fn place(
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
     let Placed { nodes, losses_survived, degraded } = destination.put(&coded.header, &coded.shards, sweep).await?;
+    record(coded).await?;
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);
     board.change(|fates| {
@@ -594,7 +670,7 @@ async fn place(
         totals.survived = Some(totals.survived.map_or(losses_survived, |least| least.min(losses_survived)));
         totals.degraded |= degraded;
     });
-    Ok(coded.header.id())
+    Ok(())
 }
 
 impl NodeStore for Upload {
@@ -618,7 +694,7 @@ impl NodeStore for Upload {
             // The stripe may still be in flight.
             self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         }
-        fetcher.object(&sealed).await
+        fetcher.object_from(&self.source, &sealed).await
     }
 
     fn node_cache(&self) -> Option<&NodeCache> {
@@ -630,7 +706,7 @@ impl NodeStore for Upload {
         let kept = if object.is_spine() { Kept::Spine } else { Kept::Data };
         if kept == Kept::Spine && self.spine.packer.open_len() == 0 && self.data.packer.open_len() <= ALONG {
             self.data.packer.swap_open(&mut self.spine.packer);
-            std::mem::swap(&mut self.data.packed, &mut self.spine.packed);
+            std::mem::swap(&mut self.data.contents, &mut self.spine.contents);
         }
         if self.lane(kept).packer.open_len() >= self.lane(kept).full {
             self.close_stripe(kept).await?;
@@ -639,7 +715,10 @@ impl NodeStore for Upload {
             self.learn();
             let lane = if kept == Kept::Spine { &mut self.spine } else { &mut self.data };
             match lane.packer.place(&mut self.sealer, id, object)? {
-                Packed::At(pointer) => return Ok((id, pointer)),
+                Packed::At(pointer) => {
+                    lane.contents.objects.extend(Some(pointer).filter(|_| self.recording != Recording::Off));
+                    return Ok((id, pointer));
+                }
                 Packed::Full => self.close_stripe(kept).await?,
                 Packed::Waits(Unsealed(sequence)) => {
                     // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.

@@ -1,30 +1,31 @@
 //! Finds out how many bytes files would add to the vault, without sending any.
 
-use std::collections::HashSet;
 use std::io::Read;
 
 use super::sealers::{Prepared, Sealed};
 use super::writer::{Preparing, Writer};
-use crate::session::SessionError;
+use crate::session::{Journal, SessionError};
 
-/// Most chunks that are told apart, at about 20 bytes each. Further ones count as duplicates.
-const CHUNKS_LIMIT: usize = 3 << 20;
-
-/// The new chunks of the files so far, once they are compressed. It never exceeds what an upload would store.
-#[derive(Default)]
-pub(crate) struct Weight {
+/// The new chunks of a file, once they are compressed. It never exceeds what an upload would store.
+pub(crate) struct Weight<'a> {
     pub(crate) bytes: u64,
-    seen: HashSet<[u8; 8]>,
+    /// It has the chunks that were counted. Once it has failed, all further ones count as duplicates.
+    journal: &'a Journal,
 }
 
-impl Weight {
+impl<'a> Weight<'a> {
+    pub(crate) fn new(journal: &'a Journal) -> Self {
+        Self { bytes: 0, journal }
+    }
+
     fn add(&mut self, chunk: &Sealed) {
-        if let Sealed::New(new) = chunk
-            && self.seen.len() < CHUNKS_LIMIT
-            && self.seen.insert(new.id.as_bytes().as_chunks().0[0])
-        {
+        let Sealed::New(new) = chunk else { return };
+        let name = self.journal.name(&[b"weighed", new.id.as_bytes()]);
+        if !self.journal.has_failed() && !self.journal.has(name) {
+            self.journal.set(name, &[]);
             self.bytes += new.stored_len() as u64;
         }
+        self.journal.save_if_due();
     }
 }
 
@@ -33,7 +34,7 @@ impl Writer {
     pub(crate) async fn weigh<R: Read + Send + 'static>(
         &self,
         source: Preparing<R>,
-        weight: &mut Weight,
+        weight: &mut Weight<'_>,
         most: u64,
     ) -> Result<(), SessionError> {
         match source.ready().await? {

@@ -37,14 +37,14 @@ pub use super::outcome::{Committed, Meta, Stored};
 /// Most changes buffered before they are applied to the tree.
 pub(super) const HELD_BACK: usize = 10_000;
 
-/// How long a writer waits for any seat, and for the first seat, whose chunk index is likely to be warm.
+/// How long a writer waits for any seat, and for the first seat. Each seat adds an entry to the version vector.
 const SEAT_WAIT: Duration = Duration::from_secs(5);
 const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
 const SCHEME_WAIT: Duration = Duration::from_secs(2);
 
-/// Interval between the checkpoints of a long upload.
+/// Interval between the checkpoints of a long upload. The first comes after half of it.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Polling interval for a seat or a quorum.
@@ -81,7 +81,7 @@ pub struct Writer {
     pub(super) unacknowledged: bool,
     /// Data has moved to other stripes since the last commit, which ids do not show.
     pub(in crate::session) moved: bool,
-    /// A draft builds on an older snapshot, so any commit may reference old stripes.
+    /// A draft or a long job holds older chunks, so any commit may reference old stripes.
     pub(in crate::session) draws: bool,
     /// The next commit may refer to data that is lost for good, so that a later plan can name that loss.
     pub(in crate::session) takes_remains: bool,
@@ -108,6 +108,7 @@ pub struct Writer {
     pub(in crate::session) heard: Option<Instant>,
     /// When this writer started or last attempted a checkpoint.
     checked: Instant,
+    has_checked: bool,
     pub(in crate::session) upload: Upload,
 }
 
@@ -217,6 +218,7 @@ impl Session {
             remembered: None,
             heard: heads.stale.is_none().then(Instant::now),
             checked: Instant::now(),
+            has_checked: false,
             upload,
         })
     }
@@ -428,8 +430,10 @@ impl Writer {
         Ok(false)
     }
 
-    /// Runs [`Writer::checkpoint`] if `interval` has passed since the start or the last attempt; otherwise returns
-    /// `None`. Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
+    /// Runs [`Writer::checkpoint`] if `interval` has passed since the last attempt; otherwise returns `None`. The first
+    /// is due after half the interval, so that short runs get somewhere too.
+    ///
+    /// Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
     pub async fn checkpoint_if_due(
         &mut self,
         interval: Duration,
@@ -439,14 +443,23 @@ impl Writer {
             return Ok(None);
         }
         let committed = self.checkpoint(progress).await;
-        self.checked = Instant::now();
+        (self.checked, self.has_checked) = (Instant::now(), true);
         committed.map(Some)
     }
 
     /// Whether it is time for [`Writer::checkpoint_if_due`].
     #[must_use]
     pub fn is_checkpoint_due(&self, interval: Duration) -> bool {
-        self.checked.elapsed() >= interval
+        self.checked.elapsed() >= self.until_checkpoint(interval)
+    }
+
+    fn until_checkpoint(&self, interval: Duration) -> Duration {
+        if self.has_checked { interval } else { interval / 2 }
+    }
+
+    /// When the next checkpoint of a long upload is due.
+    pub(super) fn next_checkpoint(&self) -> Instant {
+        self.checked + self.until_checkpoint(CHECKPOINT_INTERVAL)
     }
 
     async fn change(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {

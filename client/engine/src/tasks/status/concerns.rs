@@ -180,6 +180,17 @@ pub(super) fn of_staging() -> Concern {
     Concern { kind: Kind::Staged, text: text.into(), advice: advice.into() }
 }
 
+/// The concern about housekeeping that has made no progress for so many milliseconds.
+pub(super) fn of_chores(ms: u64) -> Concern {
+    let text =
+        format!("checking or pruning the backups has made no progress for {}", human::span(Duration::from_millis(ms)));
+    Concern {
+        kind: Kind::Failed,
+        text,
+        advice: "'potluck agent log' says why, and 'potluck agent now' tries again.".into(),
+    }
+}
+
 /// The concern about a vault that had something and has nothing. It `has_trash` if snapshots were forgotten recently.
 pub(super) fn of_deletion(has_trash: bool) -> Concern {
     let advice = match has_trash {

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use potluck_proto::human::Span;
 use serde::Serialize;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
 
 use super::concerns::{Concern, Kind};
-use crate::session::{Session, State};
+use crate::session::{Session, SessionError, State};
 use crate::tasks::deletions::LargeDeletion;
 use crate::{dates, human};
 
-/// How long the history may take to read, and all trees while a delay runs.
+/// How long the search may take while a person waits.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
 /// What a status says about theft.
@@ -33,6 +35,8 @@ pub struct Guarded {
     pub misled_since_ms: Option<u64>,
     /// Whether the last two are known.
     pub searched: bool,
+    /// Which of them could not be searched for, each as a part of a sentence.
+    pub unchecked: Vec<&'static str>,
 }
 
 impl Guarded {
@@ -44,20 +48,34 @@ impl Guarded {
         Self { locked, epoch: guard.epoch, delay_seconds, outdated: guard.outdated, ..Self::default() }
     }
 
-    /// Looks for signs of a thief, for so long.
+    /// Looks for signs of a thief, for so long. It keeps all that it has found by then.
     pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
-        let search = async {
-            let past = session.past().await;
-            self.large_deletions = LargeDeletion::find(session, &past, state).await.ok()?;
+        let (over, past) = (Instant::now() + patience, OnceCell::new());
+        let past = || past.get_or_init(|| session.past());
+        let deletions = async { LargeDeletion::find(session, past().await, state).await };
+        let misled = async {
             if self.delay_seconds > 0 {
                 self.waiting_bytes =
                     session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
             }
-            let is_misled = session.endangered(state).await.ok()? > 0;
-            self.misled_since_ms = is_misled.then(|| past.before_prunes_ms().unwrap_or(0));
-            Some(())
+            if session.endangered(state).await? > 0 {
+                // Without the history, the advice undoes all that the nodes keep.
+                self.misled_since_ms = Some(0);
+                self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));
+            }
+            Ok::<_, SessionError>(())
         };
-        self.searched = tokio::time::timeout(patience, Box::pin(search)).await == Ok(Some(()));
+        let (deletions, misled) =
+            tokio::join!(timeout_at(over, Box::pin(deletions)), timeout_at(over, Box::pin(misled)));
+        self.unchecked.clear();
+        match deletions {
+            Ok(Ok(found)) => self.large_deletions = found,
+            _ => self.unchecked.push("large deletions"),
+        }
+        if !matches!(misled, Ok(Ok(()))) && self.misled_since_ms.is_none() {
+            self.unchecked.push("prunes that leave out data in use");
+        }
+        self.searched = self.unchecked.is_empty();
     }
 
     /// The reason to act at once, if the search has found one.

@@ -42,7 +42,7 @@ fn node<'a, S: Relocate + Send>(
         if let Some(pointer) = known.get(&old.pointer) {
             return Ok(*pointer);
         }
-        if store.is_enough() {
+        if store.is_enough() || store.stays(old) {
             return Ok(old.pointer);
         }
         let mut loaded = match Node::load(&*store, keys, old).await {

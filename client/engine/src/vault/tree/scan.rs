@@ -76,8 +76,12 @@ impl<'k> Walker<'k> {
     pub(super) async fn open<S: NodeStore>(&mut self, store: &S) -> Result<(), VaultError> {
         let Some(Part::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
         let node = Node::load(store, self.keys, subtree).await?;
-        self.parts.pop();
         let from = &self.from;
+        if let Items::Children(children) = &node.items {
+            let ahead = children.iter().filter(|(last, _)| last >= from).map(|(_, child)| child.pointer);
+            store.prefetch(&Vec::from_iter(ahead)).await;
+        }
+        self.parts.pop();
         match node.items {
             Items::Entries(entries) => {
                 let parts = entries.into_iter().rev().take_while(|(key, _)| key >= from);

@@ -40,6 +40,18 @@ fn scan_all(store: &MemoryStore, keys: &VaultKeys, root: &Root, prefix: &[u8]) -
     std::iter::from_fn(|| now(scan.next(store)).unwrap()).collect()
 }
 
+#[test]
+fn the_size_below_a_prefix_is_that_of_its_entries() {
+    let (keys, model) = (keys(), many(5000));
+    let mut store = MemoryStore::new(&keys);
+    let root = now(apply(&mut store, &keys, &None, insertions(&model))).unwrap();
+    for prefix in ["", "a", "dir0/", "dir3/", "dir3/sub1/", "dir3/sub1/file1", "dir6/", "dir6/sub2/", "dir7/", "z"] {
+        let bytes =
+            model.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes())).map(|(_, entry)| entry.size).sum();
+        assert_eq!(now(super::size_below(&store, &keys, &root, prefix.as_bytes())).ok(), Some(bytes), "{prefix}");
+    }
+}
+
 /// A store that has lost some objects.
 struct Lossy<'a> {
     store: &'a MemoryStore,

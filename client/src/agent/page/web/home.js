@@ -61,6 +61,9 @@ async function askVerdict() {
   tile("room", left, share ? `You give ${size(share.given_bytes)}, and take ${size(share.taken_bytes)} with spare copies.` : "");
 }
 
+/** The long steps that follow a backup, by the word of their progress. */
+const STEPS = new Map([["checking", "Checking a sample: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "]]);
+
 /** @param {Activity} activity */
 function showActivity({ working, progress, waits_for: hold, next_ms: next, paused_until_ms: pause, runs }) {
   isPaused = pause !== null;
@@ -79,7 +82,8 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
   else bar.removeAttribute("value");
   const total = progress?.total ? ` of ${size(progress.total)}` : "";
   const left = progress?.seconds_left ? `, about ${span(progress.seconds_left)} left` : "";
-  fill("working", progress ? `${size(progress.bytes)}${total} read${left}` : working ? "Backing up…" : "");
+  const step = STEPS.get(progress?.progress ?? "") ?? "";
+  fill("working", progress ? `${step}${size(progress.bytes)}${total} read${left}` : working ? "Backing up…" : "");
   const lines = runs.map(({ begun_ms: ms, text: [first = "", ...rest] }) =>
     make("li", {}, make("time", {}, date(ms)), make("div", {}, first, ...rest.map((text) => make("small", {}, capital(text))))));
   if (lines.length > 0) fill("runs", ...lines);

@@ -21,7 +21,7 @@ export interface Source {
 
 export interface Activity {
   working: boolean;
-  progress: { bytes: number; total?: number; seconds_left?: number } | null;
+  progress: { progress: string; bytes: number; total?: number; seconds_left?: number } | null;
   waits_for: "paused" | "metered" | "battery" | "hours" | null;
   next_ms: number;
   paused_until_ms: number | null;

@@ -1,14 +1,14 @@
 //! Compares a backup with its room before it uploads.
 //!
 //! The files' sizes only raise the doubt: a renamed folder adds nothing, and text shrinks. So a backup that seems too
-//! large is weighed, which costs local reading but none of the line.
+//! large is weighed, which costs local reading but none of the line. A later try weighs only the files that changed.
 
-use super::{Pass, Stoppable};
+use super::{Pass, Stoppable, name_in};
 use crate::archive::backup::parent::{ParentScan, Unread};
 use crate::archive::local::{allocated_len, open};
 use crate::archive::report::Event;
 use crate::archive::walk::Found;
-use crate::session::{Reader, Session, SessionError, Weight, Writer};
+use crate::session::{Journal, Reader, Session, SessionError, Weight, Writer};
 
 /// A backup with fewer new bytes than this, and than its room, is spared a second walk.
 const SMALL: u64 = 8 << 20;
@@ -50,7 +50,7 @@ impl Pass<'_> {
         }
         if new > room.by_quota {
             self.reporter.report(Event::QuotaShort { new, room: room.by_quota });
-            if self.outweighs(room.by_quota, writer, reader).await? {
+            if self.outweighs((new, room.by_quota), writer, reader).await? {
                 return Err(SessionError::TooLarge { new, room: room.by_quota });
             }
         } else if new > room.on_cluster {
@@ -59,25 +59,56 @@ impl Pass<'_> {
         Ok(())
     }
 
-    async fn outweighs(&mut self, room: u64, writer: &Writer, reader: &Reader) -> Result<bool, SessionError> {
+    async fn outweighs(
+        &mut self,
+        (new, room): (u64, u64),
+        writer: &Writer,
+        reader: &Reader,
+    ) -> Result<bool, SessionError> {
         let mut parent = ParentScan::new(reader, self.backup.source, Unread::default()).await?;
-        let mut weight = Weight::default();
+        // A weight is too high once another backup has stored the same bytes, so each month weighs anew.
+        let month = self.backup.session.now_ms() / (30 * 86_400_000);
+        let (journal, mut bytes) = (self.backup.session.journal(&[b"weigh", &month.to_le_bytes()]), 0);
+        let fits = journal.name(&[b"fits"]);
+        if journal.number(fits).is_some_and(|fitted| new <= fitted) {
+            return Ok(false);
+        }
         for found in self.backup.source.walk().flatten() {
-            if weight.bytes > room || self.stopped() {
+            if bytes > room || self.stopped() {
                 break;
             }
-            // The backup itself reports the files that cannot be read.
-            if self.is_to_read(&mut parent, &found).await?
-                && let Ok(file) = open(&found.path)
-            {
-                let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
-                match writer.weigh(source, &mut weight, room).await {
-                    Err(SessionError::Source(_)) => {}
-                    weighed => weighed?,
-                }
+            if self.is_to_read(&mut parent, &found).await? {
+                bytes += self.weigh(&found, room - bytes, writer, &journal).await?;
             }
         }
-        Ok(weight.bytes > room && !self.stopped())
+        if journal.has_saved() {
+            // The upload is about to outdate the weights. A run that resumes it need not spend hours here again.
+            if bytes <= room && !self.stopped() {
+                journal.end();
+                journal.set(fits, &new.to_le_bytes());
+            }
+            journal.save();
+        }
+        Ok(bytes > room && !self.stopped())
+    }
+
+    /// The bytes that a file would add, or more than `room`. The journal keeps that for the next try.
+    async fn weigh(&self, found: &Found, room: u64, writer: &Writer, journal: &Journal) -> Result<u64, SessionError> {
+        let name = name_in(journal, &found.key, &found.metadata);
+        if let Some(bytes) = journal.number(name) {
+            return Ok(bytes);
+        }
+        // The backup itself reports the files that cannot be read.
+        let Ok(file) = open(&found.path) else { return Ok(0) };
+        let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
+        let mut weight = Weight::new(journal);
+        match writer.weigh(source, &mut weight, room).await {
+            Err(SessionError::Source(_)) => {}
+            weighed => weighed?,
+        }
+        journal.set(name, &weight.bytes.to_le_bytes());
+        journal.save_if_due();
+        Ok(weight.bytes)
     }
 
     async fn is_to_read(&mut self, parent: &mut ParentScan<'_>, found: &Found) -> Result<bool, SessionError> {

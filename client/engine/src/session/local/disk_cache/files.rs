@@ -13,7 +13,6 @@ use potluck_proto::durable;
 use crate::os::FileAt;
 use crate::os::files::{open_direct, prefetch, read_cached, space};
 
-/// Tells backup programs to skip the folder.
 const TAG: &str = "Signature: 8a477f597d28d172789f06886806bc55\n# Potluck's read cache. It can be deleted.\n";
 
 /// Bytes in a slot of the index, and in a bucket of slots.
@@ -74,11 +73,8 @@ pub(super) struct Files {
 impl Files {
     /// Opens or makes the files, for at most `bytes` in both together.
     pub(super) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
-        durable::make_folder(folder)?;
-        let tag = folder.join("CACHEDIR.TAG");
-        if !fs::read(&tag).is_ok_and(|found| found == TAG.as_bytes()) {
-            fs::write(tag, TAG)?;
-        }
+        durable::make_inner_folder(folder)?;
+        mark_as_cache(folder)?;
         let (index, data) = (durable::open(&folder.join("index"))?, durable::open(&folder.join("data"))?);
         let wanted = (bytes.min(space(&data)?.0) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
         let mut buckets = (index.metadata()?.len() / BUCKET as u64).saturating_sub(1);
@@ -166,6 +162,15 @@ impl Files {
         }
         Ok((filled.min(room), room))
     }
+}
+
+/// Tells backup programs to skip a folder. Returns the file that does so.
+pub(in crate::session) fn mark_as_cache(folder: &Path) -> io::Result<File> {
+    let tag = folder.join("CACHEDIR.TAG");
+    if !fs::read(&tag).is_ok_and(|found| found == TAG.as_bytes()) {
+        durable::open_empty(&tag)?.write_all_at(TAG.as_bytes(), 0)?;
+    }
+    File::open(tag)
 }
 
 /// The bytes that a cache may take of a disk, if it takes `filled` now.

@@ -75,7 +75,6 @@ fn each_writer_has_a_seat_of_its_own() {
     let counter = Counter { number: 7, counter: 9, clean: true };
     second.set_counter(&counter).unwrap();
     assert_eq!((first.counter().unwrap(), second.counter().unwrap()), (None, Some(counter)));
-    assert_ne!(first.chunks(), second.chunks());
     drop(first);
     assert_eq!(vault.seat(2).unwrap().counter().unwrap(), None, "the first again");
 }

@@ -4,37 +4,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::StripeId;
 
-use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::read::traversal::Whose;
 use crate::session::{Reader, Session};
 use crate::vault::content::References;
 use crate::vault::entry::Entry;
-use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Root;
 
 pub(super) struct Remains<'a> {
     session: &'a Session,
-    /// It skips the parts that were found whole.
-    trees: Traversal<'a>,
     is_there: BTreeMap<StripeId, bool>,
 }
 
 impl<'a> Remains<'a> {
     pub(super) fn new(session: &'a Session) -> Self {
-        Self { session, trees: Traversal::of(&session.inner.keys, None, None), is_there: BTreeMap::new() }
+        Self { session, is_there: BTreeMap::new() }
     }
 
     pub(super) async fn has_tree(&mut self, reader: &Reader, files: &Root) -> bool {
-        self.trees.add(&Snapshot { files: files.clone(), ..Snapshot::default() });
-        let (mut stripes, mut is_whole) = (BTreeSet::new(), true);
-        while is_whole && let Some(met) = self.trees.next(reader).await {
-            is_whole = !matches!(met, Visit::Wrong(_));
-            stripes.extend(met.pointer().and_then(|pointer| pointer.sealed().ok()).map(|at| at.stripe));
-        }
-        is_whole &= self.has_all(stripes).await;
-        if !is_whole {
-            self.trees = Traversal::of(&self.session.inner.keys, None, None);
-        }
-        is_whole
+        let survey = reader.clone().with_catalog().survey(vec![(Whose::Files, files.clone())]).await;
+        survey.broken.is_empty() && self.has_all(survey.footprint.stripes().collect()).await
     }
 
     pub(super) async fn has_file(&mut self, reader: &Reader, file: &Entry) -> bool {

@@ -1,0 +1,97 @@
+//! Notes the files that a restore has finished, and its place in a large one, so that the next run need not hash them.
+//!
+//! A note on a file names its entry, path, length, times and inode, so it is void once anybody touches the file. It is
+//! saved only after the file is on the disk for good.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use super::RestoreOptions;
+use crate::os::files::Syncer;
+use crate::os::metadata::lstat;
+use crate::os::{FileIdentity, FileMetadata, NameBytes, simulated};
+use crate::session::{Journal, Session};
+use crate::vault::entry::Entry;
+
+pub(super) struct Finished {
+    journal: Journal,
+    /// The files that may not be on the disk yet, each with its device and the name of its note.
+    unsynced: Vec<(PathBuf, u64, i64)>,
+}
+
+impl Finished {
+    pub(super) fn of(session: &Session, target: &Path, options: RestoreOptions) -> Self {
+        let (target, how) = (std::path::absolute(target).unwrap_or_default(), [options.verify, options.preserve_all]);
+        Self {
+            journal: session.journal(&[b"restore", target.as_os_str().as_bytes(), &how.map(u8::from)]),
+            unsynced: Vec::new(),
+        }
+    }
+
+    /// The name of the note on the file at `place` as it is now, and its device.
+    fn name(&self, entry: &Entry, place: &Path) -> Option<(i64, u64)> {
+        let file = lstat(place).ok()?;
+        let stamp = [file.len(), file.ino(), file.mtime_ns().cast_unsigned(), file.ctime_ns().cast_unsigned()];
+        let stamp = stamp.map(u64::to_le_bytes);
+        Some((self.journal.name(&[place.as_os_str().as_bytes(), &entry.identity(), stamp.as_flattened()]), file.dev()))
+    }
+
+    /// Whether an earlier run has restored this entry to `place`, and nothing has changed there since.
+    pub(super) fn has(&self, entry: &Entry, place: &Path) -> bool {
+        self.journal.has_saved() && self.name(entry, place).is_some_and(|(name, _)| self.journal.has(name))
+    }
+
+    pub(super) fn add(&mut self, entry: &Entry, place: &Path) {
+        self.unsynced.extend(self.name(entry, place).map(|(name, device)| (place.into(), device, name)));
+        if self.is_due() {
+            self.save();
+        }
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.journal.is_due_with(self.unsynced.len())
+    }
+
+    fn save(&mut self) {
+        simulated::block_in_place(|| {
+            let mut syncer = Syncer::default();
+            for (place, device, name) in self.unsynced.drain(..) {
+                // A simulated machine never loses its power.
+                if simulated::is_on() || syncer.sync(&place, device).is_ok() {
+                    self.journal.set(name, &[]);
+                }
+            }
+            self.journal.save();
+        });
+    }
+
+    fn name_of_start(&self, entry: &Entry, temporary: &Path) -> Option<i64> {
+        let file = lstat(temporary).ok().filter(|file| file.is_file())?;
+        // A later file may get the same inode, but hardly the same process id and time of birth too.
+        let born = std::fs::symlink_metadata(temporary).and_then(|file| file.created()).ok();
+        let born = born.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_nanos();
+        let name = temporary.file_name()?.as_bytes();
+        Some(self.journal.name(&[b"start", &entry.identity(), name, &file.ino().to_le_bytes(), &born.to_le_bytes()]))
+    }
+
+    /// Cuts a temporary file to the first bytes of this entry, and saves that it has them.
+    pub(super) fn save_start(&mut self, entry: &Entry, (path, file): (&Path, &File), bytes: u64) -> io::Result<()> {
+        simulated::block_in_place(|| file.set_len(bytes).and_then(|()| file.sync_data()))?;
+        self.name_of_start(entry, path).inspect(|name| self.journal.set(*name, &bytes.to_le_bytes()));
+        self.save();
+        Ok(())
+    }
+
+    /// How many of this entry's first bytes a temporary file has.
+    pub(super) fn start_in(&self, entry: &Entry, temporary: &Path) -> Option<u64> {
+        let bytes = self.journal.number(self.name_of_start(entry, temporary)?)?;
+        lstat(temporary).is_ok_and(|file| file.len() >= bytes).then_some(bytes)
+    }
+
+    /// The next restore to this target compares every file again.
+    pub(super) fn end(&self) {
+        self.journal.end();
+    }
+}

@@ -1,0 +1,56 @@
+//! Encrypts the catalog's records, and names them so that the names reveal nothing.
+
+use zeroize::Zeroizing;
+
+use crate::vault::cipher::{self, NONCE_LEN};
+use crate::vault::keys::{KEY_LEN, Key};
+
+/// The keys of one family of records.
+#[derive(Clone)]
+pub(super) struct Sealing {
+    names: Key,
+    cipher: Key,
+}
+
+/// Hashes parts so that no other list of parts gives the same.
+fn hash(key: &[u8; KEY_LEN], parts: &[&[u8]]) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_keyed(key);
+    for part in parts {
+        hasher.update(&(part.len() as u64).to_le_bytes()).update(part);
+    }
+    *hasher.finalize().as_bytes()
+}
+
+impl Sealing {
+    pub(super) fn new(key: &[u8; KEY_LEN], family: &[&[u8]]) -> Self {
+        let root = Zeroizing::new(hash(key, &[&[&b"catalog"[..]], family].concat()));
+        let [names, cipher] = [&b"names"[..], b"cipher"].map(|purpose| Zeroizing::new(hash(&root, &[purpose])));
+        Self { names, cipher }
+    }
+
+    /// Other keys, for a family within this one.
+    pub(super) fn within(&self, family: &[&[u8]]) -> Self {
+        Self::new(&self.cipher, family)
+    }
+
+    pub(super) fn name(&self, parts: &[&[u8]]) -> i64 {
+        i64::from_le_bytes(hash(&self.names, parts).as_chunks().0[0])
+    }
+
+    /// A record that opens only for the same `subject`. The nonce follows from both, so none is used for two messages.
+    pub(super) fn seal(&self, subject: &[u8], plain: &[u8]) -> Vec<u8> {
+        let nonce: [u8; NONCE_LEN] = hash(&self.names, &[b"nonce", subject, plain]).as_chunks().0[0];
+        let mut sealed = [&nonce[..], plain].concat();
+        match cipher::encrypt(&self.cipher, nonce, subject, &mut sealed[NONCE_LEN..]) {
+            Ok(tag) => sealed.extend(tag),
+            // Such a record is a miss.
+            Err(_) => sealed.clear(),
+        }
+        sealed
+    }
+
+    pub(super) fn open(&self, subject: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, rest) = sealed.split_first_chunk()?;
+        cipher::decrypt(&self.cipher, *nonce, subject, rest).ok()
+    }
+}

@@ -1,0 +1,110 @@
+//! What the catalog knows of whole stripes, and how it follows a sweep: the records of a stripe go with the stripe.
+
+use potluck_proto::encoding::{Decoder, Encoder};
+use potluck_proto::id::{Digest, StripeId};
+use potluck_proto::stripe::{Scheme, StripeHeader};
+use potluck_proto::sweep::Sweep;
+use rusqlite::{Connection, params};
+
+use super::Catalog;
+
+/// Removes the records of the stripes that are no longer entered.
+const REMOVE_ORPHANS: &str = "
+    DELETE FROM objects WHERE rowid IN (SELECT rowid FROM objects WHERE stripe NOT IN (SELECT stripe FROM stripes));
+    DELETE FROM footprints WHERE stripe NOT IN (SELECT stripe FROM stripes);
+    DELETE FROM covered WHERE stripe NOT IN (SELECT stripe FROM stripes);
+    DELETE FROM uncommitted WHERE stripe NOT IN (SELECT stripe FROM stripes);
+    DELETE FROM packs WHERE pack IN (SELECT pack FROM packs WHERE stripe NOT IN (SELECT stripe FROM stripes));";
+
+/// The part of a stripe's header that a prune and a recode go by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) struct Facts {
+    pub(in crate::session) scheme: Scheme,
+    pub(in crate::session) data_len: u32,
+    pub(in crate::session) shard_len: u32,
+    pub(in crate::session) born: u64,
+}
+
+impl Facts {
+    pub(in crate::session) fn of(header: &StripeHeader) -> Self {
+        Self { scheme: header.scheme, data_len: header.data_len, shard_len: header.shard_len, born: header.born }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut encoder = Encoder::new();
+        encoder.u8(self.scheme.k() as u8).u8(self.scheme.m() as u8).u32(self.data_len).u32(self.shard_len);
+        encoder.varint(self.born);
+        encoder.into_bytes()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut decoder = Decoder::new(bytes);
+        let scheme = Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?;
+        let (data_len, shard_len) = (decoder.u32("data").ok()?, decoder.u32("shard").ok()?);
+        Some(Self { scheme, data_len, shard_len, born: decoder.varint("born").ok()? })
+    }
+}
+
+/// A stripe's name in the tables.
+pub(super) fn short(stripe: &StripeId) -> i64 {
+    i64::from_be_bytes(stripe.0.as_chunks().0[0])
+}
+
+/// Enters a stripe, or renews its entry. It stays until a later sweep than `sweep` and the followed one leaves it out.
+pub(super) fn enter(connection: &Connection, id: &StripeId, sweep: u64, facts: Option<&[u8]>) -> rusqlite::Result<()> {
+    let mut insert = connection.prepare_cached(
+        "INSERT INTO stripes VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?) ON CONFLICT DO
+         UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
+    )?;
+    insert.execute(params![short(id), id.0, sweep.cast_signed(), facts]).map(drop)
+}
+
+impl Catalog {
+    pub(in crate::session) fn facts(&self, stripe: &StripeId) -> Option<Facts> {
+        let sealed: Option<Vec<u8>> = self.read(|connection| {
+            let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
+            query.query_row([short(stripe)], |row| row.get(0))
+        })?;
+        Facts::decode(&self.sealing.open(&stripe.0, &sealed?)?)
+    }
+
+    pub(super) fn enter_with(&self, connection: &Connection, stripe: &StripeId, facts: &Facts) -> rusqlite::Result<()> {
+        enter(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
+    }
+
+    pub(in crate::session) fn keep_facts(&self, all: &[(StripeId, Facts)]) {
+        self.add(|connection| all.iter().try_for_each(|(stripe, facts)| self.enter_with(connection, stripe, facts)));
+    }
+
+    /// The sweep with this list, if it is the one that the catalog follows.
+    pub(in crate::session) fn sweep(&self, list: &Digest) -> Option<Sweep> {
+        let sealed: Vec<u8> =
+            self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
+        Sweep::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
+    }
+
+    /// Keeps a sweep that a head names, and removes the records of the stripes that it condemns.
+    pub(in crate::session) fn follow(&self, list: &Digest, sweep: &Sweep) {
+        let (number, sealed) =
+            (sweep.number().cast_signed(), self.sealing.within(&[b"sweep"]).seal(&list.0, &sweep.encode()));
+        let packs = self.write(|connection| {
+            let mut dead = Vec::new();
+            for id in
+                connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?.query_map([number], |row| row.get(0))?
+            {
+                dead.extend(Some(StripeId(id?)).filter(|id| !sweep.lists(id)).map(|id| short(&id)));
+            }
+            let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
+            dead.iter().try_for_each(|stripe| delete.execute([stripe]).map(drop))?;
+            connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, sealed])?;
+            connection.execute_batch(REMOVE_ORPHANS)?;
+            Ok(connection.changes())
+        });
+        if packs > Some(0) {
+            self.tidy_chunks();
+        }
+        self.write(|connection| {
+            connection.prepare("PRAGMA incremental_vacuum")?.query_map([], |_| Ok(()))?.try_for_each(|it| it)
+        });
+    }
+}

@@ -1,0 +1,126 @@
+//! A footprint: the bytes of each stripe that some trees need. Bytes that they share count once.
+//!
+//! Files lie in their stripes in order, so a footprint has few ranges, however many chunks it covers.
+
+use std::collections::BTreeMap;
+
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::StripeId;
+use smallvec::SmallVec;
+
+use crate::vault::pointer::Pointer;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::session) struct Footprint(BTreeMap<StripeId, Used>);
+
+/// The needed part of one stripe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::session) struct Used {
+    /// Starts and ends, in order. No two touch.
+    ranges: SmallVec<[(u32, u32); 2]>,
+    /// Some of it is tree nodes or chunk lists.
+    pub(in crate::session) has_objects: bool,
+}
+
+impl Used {
+    fn add(&mut self, (start, end): (u32, u32)) {
+        let first = self.ranges.partition_point(|(_, ends)| *ends < start);
+        let after = self.ranges.partition_point(|(starts, _)| *starts <= end);
+        let joined = self.ranges.drain(first..after).fold((start, end), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+        self.ranges.insert(first, joined);
+    }
+
+    pub(in crate::session) fn bytes(&self) -> u64 {
+        self.ranges.iter().map(|(start, end)| u64::from(end - start)).sum()
+    }
+}
+
+fn range(at: &Pointer) -> (u32, u32) {
+    (at.offset, at.offset.saturating_add(at.len))
+}
+
+impl Footprint {
+    pub(in crate::session) fn add(&mut self, at: &Pointer, is_object: bool) {
+        let used = self.0.entry(at.stripe).or_default();
+        used.add(range(at));
+        used.has_objects |= is_object;
+    }
+
+    pub(in crate::session) fn join(&mut self, other: &Self) {
+        for (stripe, more) in &other.0 {
+            let used = self.0.entry(*stripe).or_default();
+            more.ranges.iter().for_each(|range| used.add(*range));
+            used.has_objects |= more.has_objects;
+        }
+    }
+
+    pub(in crate::session) fn covers(&self, at: &Pointer) -> bool {
+        let (start, end) = range(at);
+        let ranges = self.0.get(&at.stripe).map_or(&[][..], |used| &used.ranges);
+        ranges.get(ranges.partition_point(|(_, ends)| *ends < end)).is_some_and(|(starts, _)| *starts <= start)
+    }
+
+    /// The needed bytes of a stripe.
+    pub(in crate::session) fn bytes_in(&self, stripe: &StripeId) -> u64 {
+        self.0.get(stripe).map_or(0, Used::bytes)
+    }
+
+    pub(in crate::session) fn iter(&self) -> impl ExactSizeIterator<Item = (&StripeId, &Used)> + Send {
+        self.0.iter()
+    }
+
+    pub(in crate::session) fn stripes(&self) -> impl ExactSizeIterator<Item = StripeId> + Send {
+        self.0.keys().copied()
+    }
+
+    pub(in crate::session) fn encode(&self) -> Vec<u8> {
+        let mut encoder = Encoder::new();
+        for (stripe, used) in &self.0 {
+            encoder.raw(stripe.as_bytes()).u8(used.has_objects.into()).varint(used.ranges.len() as u64);
+            used.ranges.iter().for_each(|(start, end)| _ = encoder.u32(*start).u32(end - start));
+        }
+        encoder.into_bytes()
+    }
+
+    pub(in crate::session) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (mut decoder, mut all) = (Decoder::new(bytes), Self::default());
+        while decoder.left() > 0 {
+            let used = all.0.entry(decoder.id("stripe")?).or_default();
+            used.has_objects = decoder.u8("objects")? != 0;
+            for _ in 0..decoder.count("ranges", bytes.len())? {
+                let start = decoder.u32("start")?;
+                used.add((start, start.saturating_add(decoder.u32("length")?)));
+            }
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use potluck_proto::id::Digest;
+    use proptest::collection::vec;
+    use proptest::proptest;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_is_the_set_of_its_bytes(ranges in vec((0..2u8, 0..60u32, 1..9u32), 1..30), cut in 0..30usize) {
+            let at = |&(stripe, offset, len): &(u8, u32, u32)| {
+                Pointer { stripe: StripeId([stripe; 32]), offset, len, hash: Digest([0; 32]) }
+            };
+            let bytes = |&(stripe, offset, len): &(u8, u32, u32)| (offset..offset + len).map(move |byte| (stripe, byte));
+            let (probe, added) = ranges.split_first().unwrap();
+            let mut halves = [Footprint::default(), Footprint::default()];
+            added.iter().enumerate().for_each(|(n, range)| halves[usize::from(n < cut)].add(&at(range), false));
+            let [mut all, other] = halves;
+            all.join(&Footprint::decode(&other.encode()).unwrap());
+            let model = BTreeSet::from_iter(added.iter().flat_map(bytes));
+            assert_eq!(all.iter().map(|(_, used)| used.bytes()).sum::<u64>(), model.len() as u64);
+            assert_eq!(all.covers(&at(probe)), bytes(probe).all(|byte| model.contains(&byte)));
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Picks the stripes that a check reads.
+
+use potluck_proto::id::StripeId;
+
+/// The share of stripes to read, as a range of hashes of their ids.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Portion {
+    pub(in crate::session) seed: u64,
+    pub(in crate::session) from: f64,
+    pub(in crate::session) to: f64,
+}
+
+impl Portion {
+    /// Everything.
+    #[must_use]
+    pub fn all() -> Self {
+        Self::random(1.0, 0)
+    }
+
+    /// A share of this size (0 to 1). Each seed selects different stripes.
+    #[must_use]
+    pub fn random(share: f64, seed: u64) -> Self {
+        Self { seed, from: 0.0, to: share }
+    }
+
+    /// One of `of` equal parts, counted from 1. Together the parts cover every stripe.
+    #[must_use]
+    pub fn nth(number: u64, of: u64) -> Self {
+        let part = |number: u64| number as f64 / of as f64;
+        Self { seed: 0, from: part(number - 1), to: part(number) }
+    }
+
+    /// Whether a stripe is among them.
+    #[must_use]
+    pub fn has(&self, stripe: &StripeId) -> bool {
+        if self.from <= 0.0 && self.to >= 1.0 {
+            return true;
+        }
+        let hash = blake3::Hasher::new().update(&self.seed.to_le_bytes()).update(stripe.as_bytes()).finalize();
+        // Read four bytes as a fraction, which is always below 1.
+        let place = hash.as_bytes()[..4].iter().rev().fold(0.0, |place, byte| (place + f64::from(*byte)) / 256.0);
+        (self.from..self.to).contains(&place)
+    }
+}

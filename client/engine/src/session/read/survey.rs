@@ -1,0 +1,112 @@
+//! Finds the footprint of whole trees, at a cost that follows what has changed.
+//!
+//! A tree is cut into *parts*: the subtrees of height 1, with about a thousand files each. A part never changes, so its
+//! footprint is worked out once and kept in the catalog. Parts that the catalog lacks are fetched several at a time.
+
+use std::collections::HashSet;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::StripeId;
+
+use super::fetch::Source;
+use super::footprint::Footprint;
+use super::reader::Reader;
+use super::traversal::{Broken, Traversal, Trees, Visit, Whose, mark_node};
+use crate::vault::NodeStore;
+use crate::vault::entry::Content;
+use crate::vault::tree::{Part, Subtree, Walk};
+
+/// Parts that are read at once.
+pub(in crate::session) const PARTS: usize = 16;
+
+/// What some trees need.
+#[derive(Default)]
+pub(in crate::session) struct Survey {
+    pub(in crate::session) footprint: Footprint,
+    /// Their unreadable parts. What lies below those is not in the footprint.
+    pub(in crate::session) broken: Vec<Broken>,
+    /// The fingerprints of the sound parts that have no wanted stripe, for [`Traversal::without`].
+    pub(in crate::session) others: HashSet<u128>,
+}
+
+impl Survey {
+    async fn add_all(&mut self, traversal: &mut Traversal<'_>, reader: &Reader) {
+        while let Some(met) = traversal.next(reader).await {
+            match met {
+                Visit::Wrong(part) => self.broken.push(part),
+                // Objects merged in memory are not in any stripe yet.
+                met => met.place().iter().for_each(|at| self.footprint.add(at, matches!(met, Visit::Object(_)))),
+            }
+        }
+    }
+}
+
+impl Reader {
+    /// Surveys these trees. Only a reader [with the catalog](Reader::with_catalog) is quick at it.
+    pub(in crate::session) async fn survey(&self, trees: Trees) -> Survey {
+        self.survey_for(trees, &|_| true).await
+    }
+
+    /// The same, for a caller that goes on to the parts with a `wanted` stripe.
+    pub(in crate::session) fn survey_for<'a>(
+        &'a self,
+        trees: Trees,
+        wanted: &'a (dyn Fn(&StripeId) -> bool + Sync),
+    ) -> BoxFuture<'a, Survey> {
+        Box::pin(async move {
+            let (mut survey, mut upper) = (Survey::default(), Traversal::over(self.keys(), trees).above_parts());
+            survey.add_all(&mut upper, self).await;
+            let mut parts = stream::iter(upper.into_parts()).map(|part| self.survey_part(part)).buffered(PARTS);
+            let mut reported = HashSet::new();
+            while let Some((mark, Survey { footprint, broken, .. })) = parts.next().await {
+                if broken.is_empty() && !footprint.stripes().any(|stripe| wanted(&stripe)) {
+                    survey.others.insert(mark);
+                }
+                survey.footprint.join(&footprint);
+                survey.broken.extend(broken.into_iter().filter(|it| it.object.is_none_or(|at| reported.insert(at))));
+            }
+            survey
+        })
+    }
+
+    fn survey_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, (u128, Survey)> {
+        Box::pin(async move {
+            tokio::task::consume_budget().await;
+            let (fetcher, mark, place) = (&self.shared.fetcher, mark_node(&part), part.pointer.sealed().ok());
+            let kept = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(mark)?).ok());
+            // The caller is to hear what the cluster has lost.
+            let kept = kept.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.doubts(stripe)));
+            if kept.is_none() || matches!(self.source, Source::Again(_)) {
+                self.gather(&part).await;
+            }
+            if let Some(footprint) = kept {
+                return (mark, Survey { footprint, ..Survey::default() });
+            }
+            let mut survey = Survey::default();
+            survey.add_all(&mut Traversal::over(self.keys(), vec![(whose, Some(part))]), self).await;
+            if let Some(at) = place.filter(|_| survey.broken.is_empty()) {
+                let (catalog, footprint) = (fetcher.catalog().clone(), survey.footprint.encode());
+                let _ = self.shared.executor.run(move || catalog.keep_footprint(mark, &at.stripe, &footprint)).await;
+            }
+            (mark, survey)
+        })
+    }
+
+    /// Fetches a part's leaves, and then their chunk lists, in batches. The walk that follows reports any failure.
+    pub(in crate::session) async fn gather(&self, part: &Subtree) {
+        let (mut walk, mut lists) = (Walk::new(self.keys(), &Some(part.clone())), Vec::new());
+        loop {
+            match walk.next(self).await {
+                Ok(Some(Part::Entry(_, entry))) => {
+                    if let Content::List { list, .. } = entry.content {
+                        lists.push(list.pointer);
+                    }
+                }
+                Ok(Some(Part::Subtree(..))) => {}
+                Err(_) if walk.skip().is_some() => {}
+                Ok(None) | Err(_) => return self.prefetch(&lists).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What a state needs of the cluster: its stripes, their facts, and the sweep that lists them.
+//!
+//! The catalog knows nearly all of that. The nodes are asked only what it cannot know: whether they still have it.
+
+use std::collections::HashSet;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use potluck_proto::id::{Digest, StripeId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sweep::Sweep;
+
+use crate::cluster::ReadError;
+use crate::session::local::catalog::stripes::Facts;
+use crate::session::read::footprint::Footprint;
+use crate::session::read::survey::Survey;
+use crate::session::read::traversal::{Trees, all_trees};
+use crate::session::{Broken, Reader, Session, SessionError, State};
+use crate::vault::unreadable;
+
+/// Most concurrent header lookups.
+const HEADERS: usize = 64;
+
+/// Facts that are saved together.
+const SAVED_AT_ONCE: usize = 1024;
+
+/// The nodes are asked about all stripes if there are no more than this. That takes a second at most.
+const FEW: usize = 1024;
+
+/// What some trees need.
+pub(in crate::session) struct Needed {
+    pub(in crate::session) footprint: Footprint,
+    /// The parts that cannot be read from the cluster now.
+    pub(in crate::session) broken: Vec<Broken>,
+    /// The needed stripes that no node knows, as far as the nodes were asked.
+    vanished: HashSet<StripeId>,
+}
+
+impl Session {
+    /// What a state and its snapshots need.
+    pub(in crate::session) async fn needed(&self, state: &State) -> Needed {
+        self.needed_by(&self.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
+    }
+
+    /// Surveys trees, and asks the nodes about the stripes that hold their metadata. If the nodes miss any data, they
+    /// are asked about all.
+    pub(in crate::session) fn needed_by<'a>(&'a self, reader: &'a Reader, trees: Trees) -> BoxFuture<'a, Needed> {
+        Box::pin(async move {
+            let mut survey = reader.survey(trees.clone()).await;
+            let all = survey.footprint.iter().len() <= FEW || self.cluster().misses_data(self.vault_id()).await;
+            let asked = survey.footprint.iter().filter(|(_, used)| all || used.has_objects).map(|(stripe, _)| *stripe);
+            let missing = self.cluster().missing_among_present(&Vec::from_iter(asked)).await.stripes;
+            let hidden =
+                survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
+            if self.inner.fetcher.doubt(hidden.map(|(stripe, _)| *stripe)) {
+                drop(survey);
+                survey = reader.survey(trees).await;
+            }
+            let Survey { footprint, broken, .. } = survey;
+            let vanished = missing.into_iter().filter_map(|(stripe, lacking)| lacking.is_none().then_some(stripe));
+            Needed { footprint, broken, vanished: vanished.collect() }
+        })
+    }
+
+    /// Calls `take` with each needed stripe's live bytes and facts. It has no facts if no node has its header.
+    pub(super) async fn each_stripe(
+        &self,
+        needed: &Needed,
+        take: &mut (dyn FnMut(StripeId, u64, Option<Facts>) + Send),
+    ) {
+        let (catalog, mut unknown) = (self.inner.fetcher.catalog(), Vec::new());
+        for (stripe, used) in needed.footprint.iter() {
+            tokio::task::consume_budget().await;
+            match catalog.facts(stripe).filter(|_| !needed.vanished.contains(stripe)) {
+                Some(facts) => take(*stripe, used.bytes(), Some(facts)),
+                None => unknown.push(*stripe),
+            }
+        }
+        let mut batches = self.headers(unknown).chunks(SAVED_AT_ONCE);
+        while let Some(batch) = batches.next().await {
+            let mut learnt = Vec::new();
+            for (stripe, header) in batch {
+                let facts = header.ok().map(|header| Facts::of(&header));
+                take(stripe, needed.footprint.bytes_in(&stripe), facts);
+                learnt.extend(facts.map(|facts| (stripe, facts)));
+            }
+            let catalog = catalog.clone();
+            let _ = self.inner.executor.run(move || catalog.keep_facts(&learnt)).await;
+        }
+    }
+
+    /// Streams stripe headers, because a large vault's would not all fit in memory.
+    pub(super) fn headers(
+        &self,
+        mut stripes: Vec<StripeId>,
+    ) -> BoxStream<'_, (StripeId, Result<SignedHeader, ReadError>)> {
+        // Stripes with neighbouring ids have the same first home, whose disk would do all the work.
+        stripes.sort_unstable_by(|left, right| left.0[16..].cmp(&right.0[16..]));
+        let cluster = &self.inner.cluster;
+        let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
+        headers.buffer_unordered(HEADERS).boxed()
+    }
+
+    /// The needed stripes that a sweep may condemn: it does not list them, and they are not known to be younger.
+    pub(in crate::session) fn left_out_by(
+        &self,
+        sweep: &Sweep,
+        needed: impl Iterator<Item = StripeId>,
+    ) -> Vec<StripeId> {
+        let born = |stripe: &StripeId| self.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
+        needed.filter(|stripe| !sweep.lists(stripe) && born(stripe) < sweep.number()).collect()
+    }
+
+    /// The list of the sweep that a head names. The catalog follows that sweep from now on.
+    pub(in crate::session) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
+        match self.inner.fetcher.catalog().sweep(&list) {
+            Some(sweep) => Ok(sweep),
+            None => self.follow_in_catalog(list, self.fetch_sweep(list).await?).await,
+        }
+    }
+
+    pub(super) async fn follow_in_catalog(&self, list: Digest, sweep: Sweep) -> Result<Sweep, SessionError> {
+        let catalog = self.inner.fetcher.catalog().clone();
+        Ok(self.inner.executor.run(move || (catalog.follow(&list, &sweep), sweep).1).await?)
+    }
+
+    pub(super) async fn fetch_sweep(&self, list: Digest) -> Result<Sweep, SessionError> {
+        let list = StripeId(list.0);
+        let header = self.inner.cluster.header(list).await?;
+        let data = self.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
+        Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
+    }
+}

@@ -1,0 +1,68 @@
+//! Tells the catalog what an upload has stored, so that this machine never has to fetch it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::stripe::SignedHeader;
+
+use super::destination::Destination;
+use crate::session::SessionError;
+use crate::session::local::catalog::chunks::Index;
+use crate::session::local::catalog::objects::Written;
+use crate::session::local::catalog::stripes::Facts;
+use crate::vault::entry::ChunkRef;
+use crate::vault::pack::SealedStripe;
+use crate::vault::pointer::{PendingPointer, Pointer};
+
+/// What lies in an open stripe.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) chunks: Vec<ChunkRef>,
+    pub(super) objects: Vec<PendingPointer>,
+}
+
+/// How much the catalog is told.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Recording {
+    Off,
+    On,
+    /// Also that the index has all chunks below the new objects.
+    Covering,
+}
+
+impl Recording {
+    /// Enters a stripe that the nodes have acknowledged.
+    pub(super) async fn record(
+        self,
+        destination: &Destination,
+        index: Option<Arc<Index>>,
+        SealedStripe { header, shards, .. }: SealedStripe,
+        contents: Contents,
+    ) -> Result<(), SessionError> {
+        if self == Self::Off {
+            return Ok(());
+        }
+        let (catalog, stripe) = (destination.fetcher.catalog().clone(), header.id());
+        let record = move || {
+            let placed = |it: &PendingPointer| Pointer { stripe, offset: it.offset, len: it.len, hash: it.hash };
+            let objects = Vec::from_iter(contents.objects.iter().map(placed));
+            let stored = objects.iter().map(|at| (*at, bytes_at(&header, &shards, at))).collect();
+            catalog.keep_written(&Written { stripe, facts: Facts::of(&header), objects: stored });
+            let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
+            index.inspect(|it| it.add_own(header.born, &chunks, if self == Self::Covering { &objects } else { &[] }));
+        };
+        Ok(destination.executor.run(record).await?)
+    }
+}
+
+/// An object's stored bytes. They may span shards.
+fn bytes_at(header: &SignedHeader, shards: &[Bytes], at: &Pointer) -> Bytes {
+    let (first, offset) = header.locate(at.offset.into());
+    let (mut bytes, mut from) = (Vec::with_capacity(at.len as usize), offset as usize);
+    for shard in &shards[first..] {
+        let len = (shard.len() - from).min(at.len as usize - bytes.len());
+        bytes.extend_from_slice(&shard[from..from + len]);
+        from = 0;
+    }
+    bytes.into()
+}

@@ -1,0 +1,43 @@
+//! A hundredth of a family's vault: what each job costs once the catalog is filled. `tests/bench family` has the rest.
+
+use potluck_tests::family::{FILES, Family, Lists};
+use potluck_tests::homes::between;
+use potluck_tests::sim;
+
+use super::{seconds, seed};
+
+/// The vault has 4,100 stripes, 2,000 chunk lists, and 10 MB of metadata.
+#[test]
+fn the_work_follows_what_has_changed() {
+    sim::run(seed(), between(), seconds(86_400), async |network| {
+        let family = Family::new(network, seed(), FILES / 100, Lists::InSpine).await.unwrap();
+        let (fill, _) = family.night(0).await.unwrap();
+        assert!(fill.requests <= 1000 && fill.bytes <= 25_000_000, "{fill:?}");
+        let first = family.plan().await.unwrap();
+        assert!(first.time <= seconds(18), "the disks do not share the work: {first:?}");
+        let (night, _) = family.night(0).await.unwrap();
+        assert!(night.requests <= 70 && night.reads <= 15 && night.bytes <= 200_000, "{night:?}");
+        let plan = family.plan().await.unwrap();
+        assert!(plan.requests <= 60 && plan.seeks <= 30, "{plan:?}");
+
+        let look = family.look_after_deletion().await.unwrap();
+        assert!(look.requests <= 200, "{look:?}");
+        let (photos, bytes) = family.night(2).await.unwrap();
+        assert!(photos.bytes <= bytes * 12 / 10 + 1_000_000, "{photos:?}");
+        let (_, read_again) = family.resumed_restore().await.unwrap();
+        assert!(read_again <= FILES / 100 / 10, "{read_again} files were read again");
+        family.hasty_look_without_catalog().await.unwrap();
+    });
+}
+
+#[test]
+fn a_sample_proves_only_what_it_reads() {
+    sim::run(seed(), between(), seconds(86_400), async |network| {
+        let family = Family::new(network, seed(), FILES / 100, Lists::Scattered).await.unwrap();
+        let (fill, _) = family.night(0).await.unwrap();
+        assert!(fill.time <= seconds(72), "{fill:?}");
+        family.plan().await.unwrap();
+        let week = family.week().await.unwrap();
+        assert!(week.requests <= 1500 && week.seeks <= 1500 && week.bytes <= 300_000_000, "{week:?}");
+    });
+}
