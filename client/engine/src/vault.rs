@@ -148,7 +148,7 @@ pub trait Relocate: NodeStore {
         false
     }
 
-    /// Whether to stop for now and leave the rest in place.
+    /// Whether to leave all in place for now that has not moved yet.
     fn is_enough(&self) -> bool;
 
     /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error

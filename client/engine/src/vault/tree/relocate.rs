@@ -17,10 +17,13 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::{Relocate, VaultError, unreadable};
 
-/// Maps each visited node's old location to its new one.
+/// Maps the old location of each visited node, and of each moved list, to its new one.
 pub type Relocated = HashMap<PendingPointer, PendingPointer>;
 
-/// Relocates a tree and its snapshots' trees as needed. Stops early once [`Relocate::is_enough`].
+/// Relocates a tree and its snapshots' trees as needed.
+///
+/// Once [`Relocate::is_enough`], it only points the other snapshots to the nodes that have moved. Otherwise each would
+/// get copies of its own in a later call.
 pub async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -28,7 +31,7 @@ pub async fn relocate<S: Relocate + Send>(
     known: &mut Relocated,
 ) -> Result<Root, VaultError> {
     let Some(root) = root else { return Ok(None) };
-    let pointer = node(store, keys, root, known).await?;
+    let pointer = node(store, keys, root, false, known).await?;
     Ok(Some(Subtree { pointer, ..root.clone() }))
 }
 
@@ -36,13 +39,15 @@ fn node<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,
     old: &'a Subtree,
+    in_snapshot: bool,
     known: &'a mut Relocated,
 ) -> BoxFuture<'a, Result<PendingPointer, VaultError>> {
     async move {
         if let Some(pointer) = known.get(&old.pointer) {
             return Ok(*pointer);
         }
-        if store.is_enough() || store.stays(old) {
+        let is_enough = store.is_enough();
+        if (is_enough && in_snapshot && old.height == 0) || store.stays(old) {
             return Ok(old.pointer);
         }
         let mut loaded = match Node::load(&*store, keys, old).await {
@@ -53,11 +58,11 @@ fn node<'a, S: Relocate + Send>(
                 return Ok(old.pointer);
             }
         };
-        let mut moved = store.leaves_object(&old.pointer);
+        let mut moved = !is_enough && store.leaves_object(&old.pointer);
         match &mut loaded.items {
             Items::Children(children) => {
                 for (_, child) in children {
-                    let pointer = node(store, keys, child, known).await?;
+                    let pointer = node(store, keys, child, in_snapshot, known).await?;
                     moved |= pointer != child.pointer;
                     child.pointer = pointer;
                 }
@@ -78,7 +83,7 @@ async fn entries<S: Relocate + Send>(
     items: &mut [(Bytes, Entry)],
     known: &mut Relocated,
 ) -> Result<bool, VaultError> {
-    let mut moved = false;
+    let (mut moved, is_enough) = (false, store.is_enough());
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
         if entry.kind == Kind::Snapshot {
@@ -90,7 +95,7 @@ async fn entries<S: Relocate + Send>(
                 }
             };
             let Some(root) = &snapshot.files else { continue };
-            let pointer = node(store, keys, root, known).await?;
+            let pointer = node(store, keys, root, true, known).await?;
             if pointer != root.pointer {
                 moved = true;
                 *entry = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot }.entry();
@@ -98,10 +103,96 @@ async fn entries<S: Relocate + Send>(
             continue;
         }
         match &mut entry.content {
+            _ if is_enough => {}
             Content::Inline(_) => {}
             Content::Chunks(own) => chunks.extend(own),
-            Content::List { list, depth } => moved |= relocate_list(store, keys, list, *depth).await?,
+            Content::List { list, depth } => {
+                let old = list.pointer;
+                if let Some(new) = known.get(&old) {
+                    list.pointer = *new;
+                } else if relocate_list(store, keys, list, *depth).await? {
+                    known.insert(old, list.pointer);
+                }
+                moved |= list.pointer != old;
+            }
         }
     }
     Ok(relocate_chunks(store, &mut chunks).await? || moved)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use potluck_proto::id::ChunkId;
+
+    use super::*;
+    use crate::vault::keys::VaultSecret;
+    use crate::vault::memory::{MemoryStore, now};
+    use crate::vault::tree::apply;
+    use crate::vault::{NodeStore, StoredObject};
+
+    /// Moves all that it has not stored itself, so many objects in each round.
+    struct Mover {
+        store: MemoryStore,
+        new: HashSet<PendingPointer>,
+        most: usize,
+    }
+
+    impl NodeStore for Mover {
+        async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+            self.store.load(pointer).await
+        }
+
+        async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+            self.store.store(object).await.inspect(|(_, pointer)| _ = self.new.insert(*pointer))
+        }
+    }
+
+    impl Relocate for Mover {
+        fn leaves(&self, pointer: &PendingPointer) -> bool {
+            !self.new.contains(pointer)
+        }
+
+        fn is_enough(&self) -> bool {
+            self.new.len() >= self.most
+        }
+
+        fn leave(&mut self, why: VaultError) -> Result<(), VaultError> {
+            Err(why)
+        }
+
+        async fn relocate(&mut self, chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {
+            Ok(chunks)
+        }
+    }
+
+    #[test]
+    fn snapshots_share_their_nodes_after_a_move_in_rounds() {
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let (mut store, mut files, mut root) = (MemoryStore::new(&keys), None, None);
+        for night in 0..10 {
+            let file =
+                |number| (Bytes::from(format!("{number:05}-{night}")), Some(Entry::inline(Kind::File, &b"x"[..])));
+            let new = Vec::from_iter((0..if night == 0 { 20_000 } else { 1 }).map(file));
+            files = now(apply(&mut store, &keys, &files, new)).unwrap();
+            store.finish_stripe().unwrap();
+            files.iter_mut().for_each(|root| root.pointer = store.resolve(&root.pointer).unwrap().into());
+            let snapshot = Snapshot { files: files.clone(), ..Snapshot::default() }.entry();
+            root = now(apply(&mut store, &keys, &root, vec![(night.to_string().into(), Some(snapshot))])).unwrap();
+        }
+        store.finish_stripe().unwrap();
+        let all = store.take_counts().0;
+        let mut mover = Mover { store, new: HashSet::new(), most: 0 };
+        while mover.is_enough() {
+            mover.most = mover.new.len() + all / 4;
+            root = now(relocate(&mut mover, &keys, &root, &mut Relocated::new())).unwrap();
+            // A round ends with a commit, after which all pointers name their stripes.
+            mover.store.finish_stripe().unwrap();
+            let sealed = |pointer: &PendingPointer| PendingPointer::from(mover.store.resolve(pointer).unwrap());
+            mover.new = mover.new.iter().map(sealed).collect();
+            root.iter_mut().for_each(|root| root.pointer = sealed(&root.pointer));
+        }
+        assert!((all * 9 / 10..all * 3 / 2).contains(&mover.new.len()), "{} stored for {all}", mover.new.len());
+    }
 }
