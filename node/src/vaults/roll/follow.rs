@@ -21,7 +21,7 @@ use crate::store::{ShardState, VaultTag};
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause after a round, for each stripe on the rolls, and at least. It keeps the cost to a small part of one core.
-const PAUSE_A_STRIPE: Duration = Duration::from_micros(20);
+const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// The shortest time between two comparisons with the other replicas. A mount commits every few seconds.
