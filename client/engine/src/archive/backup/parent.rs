@@ -96,8 +96,9 @@ impl<'r> ParentScan<'r> {
 
     /// Whether a file or link has taken the name of a folder in which an absent disk was mounted.
     async fn hides_disk(&mut self, key: &[u8]) -> Result<bool, SessionError> {
-        // All keys between a file's and its folder's begin alike.
-        if !self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key)) {
+        // All keys between a file's and its folder's begin alike, and go on with a byte up to the slash.
+        let follows = self.next.as_ref().and_then(|(next, _)| next.strip_prefix(key));
+        if follows.is_none_or(|rest| rest.first() > Some(&b'/')) {
             return Ok(false);
         }
         let (reader, folder) = (self.reader, Bytes::from([key, b"/"].concat()));

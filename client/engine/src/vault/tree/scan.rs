@@ -36,12 +36,14 @@ pub(super) struct Walker<'k> {
     keys: &'k VaultKeys,
     parts: Vec<Part>,
     from: Bytes,
+    /// Nodes are fetched ahead only for keys that begin so.
+    prefix: Bytes,
 }
 
 impl<'k> Walker<'k> {
-    pub(super) fn new(keys: &'k VaultKeys, root: &Root, from: Bytes) -> Self {
+    pub(super) fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         let parts = root.iter().map(|subtree| Part::Subtree(None, subtree.clone())).collect();
-        Self { keys, parts, from }
+        Self { keys, parts, from: prefix.clone(), prefix }
     }
 
     pub(super) fn peek(&self) -> Option<&Part> {
@@ -78,8 +80,8 @@ impl<'k> Walker<'k> {
         let node = Node::load(store, self.keys, subtree).await?;
         let from = &self.from;
         if let Items::Children(children) = &node.items {
-            let ahead = children.iter().filter(|(last, _)| last >= from).map(|(_, child)| child.pointer);
-            store.prefetch(&Vec::from_iter(ahead)).await;
+            let ahead = children.iter().filter(|(last, _)| last >= from && last.starts_with(&self.prefix));
+            store.prefetch(&Vec::from_iter(ahead.map(|(_, child)| child.pointer))).await;
         }
         self.parts.pop();
         match node.items {
@@ -148,20 +150,19 @@ impl<'k> Walk<'k> {
 #[derive(Debug, Clone)]
 pub struct Scan<'k> {
     walker: Walker<'k>,
-    prefix: Bytes,
 }
 
 impl<'k> Scan<'k> {
     /// All entries under `prefix`. The empty prefix matches everything.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
-        Self { walker: Walker::new(keys, root, prefix.clone()), prefix }
+        Self { walker: Walker::new(keys, root, prefix) }
     }
 
     /// The next entry; `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<(Bytes, Entry)>, VaultError> {
         let next = self.walker.next(store).await?;
-        Ok(next.filter(|(key, _)| key.starts_with(&self.prefix)))
+        Ok(next.filter(|(key, _)| key.starts_with(&self.walker.prefix)))
     }
 
     /// Skips everything before `key`.
@@ -171,7 +172,7 @@ impl<'k> Scan<'k> {
 
     /// After an error, skips the unreadable part and returns its size. If it extends past the prefix, the scan ends.
     pub fn skip(&mut self) -> Option<Skipped> {
-        let is_beyond = |last: &Bytes| *last > self.prefix && !last.starts_with(&self.prefix);
+        let is_beyond = |last: &Bytes| *last > self.walker.prefix && !last.starts_with(&self.walker.prefix);
         let ends = matches!(self.walker.peek(), Some(Part::Subtree(Some(last), _)) if is_beyond(last));
         let skipped = self.walker.skip();
         if ends {
@@ -209,12 +210,12 @@ impl<'k> Listing<'k> {
     /// Skips all children up to this one.
     pub fn resume_after(&mut self, child: &[u8]) {
         let next = after_prefix(child).filter(|_| child.ends_with(b"/"));
-        self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.prefix.clone()));
+        self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.walker.prefix.clone()));
     }
 
     /// The next child; `None` at the end.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Listed>, VaultError> {
-        let dir = self.0.prefix.len();
+        let dir = self.0.walker.prefix.len();
         loop {
             let Some((key, entry)) = self.0.next(store).await? else { return Ok(None) };
             match key[dir..].iter().position(|&byte| byte == b'/') {
