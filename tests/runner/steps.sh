@@ -202,6 +202,7 @@ lint_for() {
     elif can_use_cross_rust; then
         use_cross_rust
         # Windows needs this. If macOS went without it, each lint would compile the other's macros and all crates again.
+        # shellcheck disable=SC2031 # The subshell in another function sets its own.
         local -x RUSTC_BOOTSTRAP=1
         [ "$target" != "$WINDOWS" ] || cargo=cargo_for_windows
     elif ! rustup target add "$target"; then
