@@ -40,6 +40,9 @@ pub fn log_store() -> OpenStore {
     Arc::new(|folder, config, progress| {
         let path = folder.join(STORE_FOLDER);
         refuse_lost_store(folder, &path)?;
+        if let Err(error) = crate::os::raise_open_files_limit() {
+            tracing::warn!(%error, "the limit of open files cannot be raised: the node keeps fewer of them open");
+        }
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
         // Space that the store already uses counts towards the offered capacity.

@@ -30,3 +30,27 @@ case_btrfs_keeps_only_what_is_stored() {
     potluck restore --target out
     diff -r f "out$here/f"
 }
+
+case_a_node_raises_its_limit_of_open_files_or_keeps_fewer_open() {
+    vault
+    stop 1
+    # Each backup then takes a segment of its own.
+    start 1 --capacity 64MB
+    eventually sees 1 1
+    for number in $(seq 40); do
+        head -c 700K /dev/urandom >"f/$number"
+        potluck backup -q f
+    done
+    stop 1
+    (ulimit -n 40 && start 1)
+    eventually sees 1 1
+    potluck restore --target out
+    diff -r f "out$here/f"
+    head -c 5M /dev/urandom >f/new
+    potluck backup -q f
+    kill "$(<node1.pid)"
+    eventually test ! -e "/proc/$(<node1.pid)/fd/0"
+    (ulimit -Sn 48 && start 1)
+    eventually sees 1 1
+    ends 1 grep -E '^Max open files +48 ' "/proc/$(<node1.pid)/limits"
+}

@@ -11,6 +11,10 @@ use std::path::Path;
 
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The limit of open files that a node asks for. macOS may refuse a higher one.
+const OPEN_FILES: u64 = 10_240;
 
 /// The system's words for a missing permission.
 pub(crate) fn denied_text() -> String {
@@ -20,6 +24,26 @@ pub(crate) fn denied_text() -> String {
 /// Whether the process or the system has too many open files.
 pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+/// The error of a process that has too many open files.
+pub(crate) fn out_of_files() -> io::Error {
+    Errno::MFILE.into()
+}
+
+/// How many files this process may have open, if there is a limit.
+pub(crate) fn open_files_limit() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// Raises that limit as far as the system lets it. launchd starts a program with 256.
+pub(crate) fn raise_open_files_limit() -> io::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
+    if current.is_some_and(|current| current < wanted) {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })?;
+    }
+    Ok(())
 }
 
 /// The error of a failing disk.

@@ -45,6 +45,19 @@ pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     is_among(error, &[codes::ERROR_TOO_MANY_OPEN_FILES, codes::ERROR_NO_SYSTEM_RESOURCES])
 }
 
+pub(crate) fn out_of_files() -> io::Error {
+    io::Error::from_raw_os_error(codes::ERROR_TOO_MANY_OPEN_FILES.cast_signed())
+}
+
+/// A process may have millions of handles.
+pub(crate) fn open_files_limit() -> Option<u64> {
+    None
+}
+
+pub(crate) fn raise_open_files_limit() -> io::Result<()> {
+    Ok(())
+}
+
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn disk_error() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_IO_DEVICE.cast_signed())

@@ -30,7 +30,11 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
         StoreError::Range => Code::BadRequest,
         StoreError::Io(io) => {
             tracing::error!(error = %io, "the shard store failed");
-            return wire::Error::new(Code::Internal, "this node's disk failed");
+            let why = match crate::os::is_out_of_files(io) {
+                true => "this node has too many open files: its operator should raise the limit ('ulimit -n')",
+                false => "this node's disk failed",
+            };
+            return wire::Error::new(Code::Internal, why);
         }
     };
     wire::Error::new(code, error.to_string())

@@ -188,7 +188,7 @@ impl SegmentStore {
             store: opened.store,
             table,
             log,
-            files: Files::default(),
+            files: Files::new(),
             fronts: Fronts::default(),
             locks: KeyLocks::default(),
             compacting: Mutex::default(),
@@ -350,7 +350,7 @@ impl SegmentStore {
             generation: entry.generation,
             ..state_header(RecordHeader::bare(kind, key.stripe.0, key.index as u8), &held)
         };
-        self.log.append(Job::new(&*self.disk, header, &[], &[], &[])).map_err(append_failed)?;
+        self.log.append(Job::new(&*self.disk, header, &[], &[], &[])).map_err(|error| self.append_failed(error))?;
         Ok(())
     }
 
@@ -359,7 +359,7 @@ impl SegmentStore {
         let (front, data) = self.on_shard_claimed(key)?;
         let header = RecordHeader { generation: 0, ..state_header(front.header, &held) };
         let job = Job::new(&*self.disk, header, front.stripe.bytes(), front.tree.as_bytes(), &data);
-        self.log.append(job).map_err(append_failed)?;
+        self.log.append(job).map_err(|error| self.append_failed(error))?;
         Ok(())
     }
 
@@ -383,7 +383,7 @@ impl SegmentStore {
         self.check_space_for_words(kind)?;
         let _claim = self.locks.claim((kind, key, 0));
         let header = fact_header(kind, key, payload);
-        self.log.append(Job::new(&*self.disk, header, &[], &[], payload)).map_err(append_failed)?;
+        self.log.append(Job::new(&*self.disk, header, &[], &[], payload)).map_err(|error| self.append_failed(error))?;
         Ok(())
     }
 
@@ -415,12 +415,16 @@ impl SegmentStore {
     pub fn kept_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
         lock(&self.table).fact_keys(kind)
     }
-}
 
-fn append_failed(error: AppendError) -> StoreError {
-    match error {
-        AppendError::Full => StoreError::Full,
-        other => StoreError::Io(io::Error::other(other)),
+    fn append_failed(&self, error: AppendError) -> StoreError {
+        match error {
+            AppendError::Full => StoreError::Full,
+            AppendError::Disk(..) if self.log.lacks_files() => {
+                self.files.make_room();
+                StoreError::Io(crate::os::out_of_files())
+            }
+            other => StoreError::Io(io::Error::other(other)),
+        }
     }
 }
 
@@ -480,7 +484,7 @@ impl SegmentStore {
             Ok(_) => Ok(true),
             // Nothing was written and nothing is damaged. The sender should try another node.
             Err(_) if self.log.is_refused() => Err(StoreError::Full),
-            Err(error) => Err(append_failed(error)),
+            Err(error) => Err(self.append_failed(error)),
         }
     }
 
@@ -582,7 +586,7 @@ impl SegmentStore {
         self.check_space_for_words(Kind::Delete)?;
         // The tombstone covers all earlier generations, including any copy that a failed write left behind.
         let header = RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8);
-        self.log.append(Job::new(&*self.disk, header, &[], &[], &[])).map_err(append_failed)?;
+        self.log.append(Job::new(&*self.disk, header, &[], &[], &[])).map_err(|error| self.append_failed(error))?;
         Ok(true)
     }
 

@@ -16,7 +16,7 @@ mod chores;
 mod queue;
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use potluck_proto::id::Digest;
@@ -130,6 +130,8 @@ pub struct Log {
     left: AtomicU64,
     /// Length in bytes of the shortest segment that could not be created; 0 once creation works again.
     refused: AtomicU64,
+    /// The last segment could not be created because too many files were open.
+    lacks_files: AtomicBool,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -159,6 +161,7 @@ impl Log {
             active: AtomicU64::new(0),
             left: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            lacks_files: AtomicBool::new(false),
         }
     }
 
@@ -174,10 +177,15 @@ impl Log {
         self.left.load(Ordering::Acquire)
     }
 
-    /// Whether creating the last needed segment failed, for any reason.
+    /// Whether creating the last needed segment failed, for any reason but too many open files.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.refused.load(Ordering::Acquire) > 0
+    }
+
+    /// Whether it failed for that reason, which says nothing about the disk.
+    pub(super) fn lacks_files(&self) -> bool {
+        self.lacks_files.load(Ordering::Acquire)
     }
 
     /// Probes whether segments can be created again. Blocks on the disk.
@@ -299,11 +307,15 @@ impl Log {
             }
         }
         if writer.active.is_none() {
-            writer.active = Some(self.begin(writer, bytes).map_err(|error| {
+            let begun = self.begin(writer, bytes);
+            self.lacks_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
+            writer.active = Some(begun.map_err(|error| {
                 tracing::error!(%error, "cannot create a new segment");
-                let needed = BLOCK as u64 + bytes;
-                let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
-                self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
+                if !self.lacks_files() {
+                    let needed = BLOCK as u64 + bytes;
+                    let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
+                    self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
+                }
                 AppendError::of(&error)
             })?);
         }

@@ -16,10 +16,14 @@ use super::disk::{Disk, DiskFile};
 use super::format::{FormatError, Kind, RecordHeader, decode_front};
 use super::log::{lock, segment_name};
 use super::table::{Entry, Place};
+use crate::os;
 use crate::store::{Check, ShardKey, ShardRead, StoreError, VaultTag};
 
 /// Most segment files kept open.
-const OPEN_FILES: usize = 256;
+const OPEN_FILES: u64 = 256;
+
+/// They take at most one in so many of the files that the process may have open.
+const OF_THE_LIMIT: u64 = 4;
 
 /// Most cached fronts. Each takes a few hundred to a few thousand bytes.
 const FRONTS: usize = 512;
@@ -28,20 +32,33 @@ const FRONTS: usize = 512;
 pub(super) const LOOKUPS: usize = 8;
 
 /// An LRU cache of open segment files, most recently used last.
-#[derive(Default)]
-pub(super) struct Files(Mutex<Vec<(u64, Arc<dyn DiskFile>)>>);
+pub(super) struct Files {
+    open: Mutex<Vec<(u64, Arc<dyn DiskFile>)>>,
+    most: usize,
+}
 
 impl Files {
+    pub(super) fn new() -> Self {
+        let most = os::open_files_limit().map_or(OPEN_FILES, |limit| (limit / OF_THE_LIMIT).clamp(1, OPEN_FILES));
+        Self { open: Mutex::default(), most: most as usize }
+    }
+
     pub(super) fn get(&self, disk: &dyn Disk, segment: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let mut files = lock(&self.0);
+        let mut files = lock(&self.open);
         if let Some(place) = files.iter().position(|(number, _)| *number == segment) {
             let found = files.remove(place);
             let file = found.1.clone();
             files.push(found);
             return Ok(file);
         }
-        let file = disk.open(&segment_name(segment))?;
-        if files.len() >= OPEN_FILES {
+        let file = match disk.open(&segment_name(segment)) {
+            Err(error) if os::is_out_of_files(&error) => {
+                close_older_half(&mut files);
+                disk.open(&segment_name(segment))?
+            }
+            opened => opened?,
+        };
+        if files.len() >= self.most {
             files.remove(0);
         }
         files.push((segment, file.clone()));
@@ -51,12 +68,22 @@ impl Files {
     /// Takes over a file that cannot be opened again.
     pub(super) fn keep(&self, segment: u64, file: Arc<dyn DiskFile>) {
         self.forget(segment);
-        lock(&self.0).push((segment, file));
+        lock(&self.open).push((segment, file));
     }
 
     pub(super) fn forget(&self, segment: u64) {
-        lock(&self.0).retain(|(number, _)| *number != segment);
+        lock(&self.open).retain(|(number, _)| *number != segment);
     }
+
+    /// Closes some files, so that others can be opened.
+    pub(super) fn make_room(&self) {
+        close_older_half(&mut lock(&self.open));
+    }
+}
+
+/// The newest stays open, as it may be a deleted file that is being saved.
+fn close_older_half<T>(files: &mut Vec<T>) {
+    files.drain(..files.len() / 2);
 }
 
 /// Why a record could not be read.
@@ -274,6 +301,6 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
 /// Whether the error is a temporary lack of resources or a virus scanner, which says nothing about the shard.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
-        || crate::os::is_out_of_files(error)
+        || os::is_out_of_files(error)
         || potluck_proto::os::is_in_use(error)
 }

@@ -488,7 +488,7 @@ pub fn open(
     let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
     let count = numbers.len();
     progress.begin(count as u64);
-    let mut empty = Vec::new();
+    let (mut empty, mut shortage) = (Vec::new(), None);
     let index = read_all(&**disk, store, &numbers, index, |segment, read| {
         let number = progress.step();
         if number > 0 && number.is_multiple_of(PROGRESS_SEGMENTS) {
@@ -499,6 +499,10 @@ pub fn open(
             Ok(contents) => contents,
             Err(Unusable::Empty) => {
                 empty.push(name);
+                return;
+            }
+            Err(Unusable::Disk(error)) if crate::os::is_out_of_files(&error) => {
+                shortage = Some(error);
                 return;
             }
             Err(why) => {
@@ -532,6 +536,8 @@ pub fn open(
         found.indexed += u64::from(contents.indexed.is_some());
         found.gaps.extend(contents.gaps);
     })?;
+    // That says nothing about the segments, whose shards must not count as lost.
+    shortage.map_or(Ok(()), Err)?;
     for name in &empty {
         disk.unlink(name)?;
     }

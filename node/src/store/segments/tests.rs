@@ -1,6 +1,7 @@
 //! A read returns the stored bytes or an error. `model` tests the same under random faults.
 
 mod model;
+mod open_files;
 mod state_machine;
 
 use super::disk::FolderDisk;

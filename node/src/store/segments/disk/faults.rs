@@ -50,6 +50,8 @@ struct State {
     rng: StdRng,
     faults: Faults,
     capacity: u64,
+    /// Most handles that may be open.
+    handles: Option<u32>,
     files: BTreeMap<u64, Contents>,
     next_file: u64,
     /// The visible names, and the durable ones.
@@ -137,6 +139,7 @@ impl FaultyDisk {
             rng: StdRng::seed_from_u64(seed),
             faults,
             capacity,
+            handles: None,
             files: BTreeMap::new(),
             next_file: 0,
             names: BTreeMap::new(),
@@ -150,6 +153,12 @@ impl FaultyDisk {
             corrupted: false,
         };
         Self { state: Arc::new(Mutex::new(state)), pool: Pool::new(4 << 20) }
+    }
+
+    /// Refuses to open a segment while so many handles are open.
+    #[cfg(test)]
+    pub(crate) fn limit_handles(&self, most: u32) {
+        self.state.lock().handles = Some(most);
     }
 
     /// Shrinks the capacity to the bytes in use.
@@ -225,6 +234,7 @@ impl FaultyDisk {
             rng: StdRng::seed_from_u64(state.rng.random()),
             faults: state.faults,
             capacity: state.capacity,
+            handles: state.handles,
             next_file: state.next_file,
             files: state.files.iter().map(|(number, contents)| (*number, copied(contents))).collect(),
             names: state.synced_names.clone(),
@@ -370,6 +380,12 @@ impl State {
         if self.strikes(self.faults.names) { Err(failed()) } else { Ok(()) }
     }
 
+    fn may_open(&self, name: &str) -> io::Result<()> {
+        let is_reached = |most| self.files.values().map(|contents| contents.open).sum::<u32>() >= most;
+        let is_refused = name.ends_with(".segment") && self.handles.is_some_and(is_reached);
+        if is_refused { Err(crate::os::out_of_files()) } else { Ok(()) }
+    }
+
     fn used(&self) -> u64 {
         let named: BTreeSet<u64> = self.names.values().copied().collect();
         let taken = self.files.iter().filter(|(number, contents)| contents.open > 0 || named.contains(number));
@@ -396,6 +412,7 @@ impl Disk for FaultyDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.name_call()?;
+        state.may_open(name)?;
         if state.names.contains_key(name) {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
         }
@@ -414,6 +431,7 @@ impl Disk for FaultyDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.alive()?;
+        state.may_open(name)?;
         let number = *state.names.get(name).ok_or_else(no_such_file)?;
         let chance = state.faults.read;
         if state.strikes(chance) {
