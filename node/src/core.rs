@@ -43,7 +43,7 @@ use crate::monitoring::metrics::Metrics;
 use crate::monitoring::metrics::label::FoundBy;
 use crate::monitoring::overview::Latest;
 use crate::network::mapping::Mapping;
-use crate::repair::decide::budget::background_cost;
+use crate::repair::decide::budget::{background_cost, seek_pause};
 use crate::repair::decide::counts::Counts;
 use crate::repair::decide::failed_audits::FailedAudits;
 use crate::repair::decide::refusals::Refusals;
@@ -293,6 +293,11 @@ impl Core {
     pub(crate) async fn pace_for(&self, bytes: usize, urgent: bool) {
         self.resumed().await;
         self.charge(bytes, urgent).await;
+    }
+
+    /// How long background work should pause after so many seeks. It is zero unless clients are being served.
+    pub(crate) fn seek_pause(&self, seeks: u64) -> Duration {
+        seek_pause(seeks, self.since_client())
     }
 
     async fn charge(&self, bytes: usize, urgent: bool) {

@@ -31,7 +31,7 @@ use crate::repair::act::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::shift;
 use crate::store::StoreError;
-use crate::upkeep::{self, losses, trash};
+use crate::upkeep::{self, checkpoint, losses, trash};
 use crate::vaults::heads::Heads;
 use crate::vaults::{endings, history, roll, shares, silence, sweeps};
 
@@ -194,6 +194,7 @@ impl Node {
         spawn(losses::run(core.clone(), stopping.clone()).boxed());
         spawn(trash::run(core.clone(), stopping.clone()).boxed());
         spawn(upkeep::compact(core.clone(), stopping.clone()).boxed());
+        spawn(checkpoint::run(core.clone(), stopping.clone()).boxed());
         spawn(mapping::renew::run(core.clone(), stopping.clone()).boxed());
         if core.config.beacon {
             let (membership, swim, endpoint, rng) = parts();

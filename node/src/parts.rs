@@ -45,9 +45,10 @@ pub fn log_store() -> OpenStore {
         }
         let disk = FolderDisk::open(&path)?;
         let space = disk.space()?;
-        // Space that the store already uses counts towards the offered capacity.
-        let shelved = shelves::listed(&path)?.iter().map(|shelf| used_bytes(shelf)).sum::<std::io::Result<u64>>()?;
-        let capacity = config.capacity_on(space.free, used_bytes(&path)? + shelved);
+        // Space that the store already uses counts towards the default capacity.
+        let folders = shelves::listed(&path)?.into_iter().chain([path.clone()]).filter(|_| config.capacity.is_none());
+        let used = folders.map(|folder| used_bytes(&folder)).sum::<std::io::Result<u64>>()?;
+        let capacity = config.capacity_on(space.free, used);
         let options = Options {
             capacity,
             segment_bytes: segment_bytes(capacity.min(space.total)),

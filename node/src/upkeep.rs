@@ -1,8 +1,9 @@
 //! Two paced background loops: scrub re-reads the log, and compaction reclaims space. Also updates the metrics.
 //!
-//! The modules below look after the rest of the disk: its `capacity`, its `trash`, and the `losses` of files.
+//! The modules below look after the rest of the disk: its `capacity`, `checkpoint` and `trash`, and `losses` of files.
 
 pub mod capacity;
+pub(crate) mod checkpoint;
 pub(crate) mod losses;
 pub mod trash;
 

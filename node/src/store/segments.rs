@@ -8,6 +8,8 @@
 //! disk and is retried.
 
 pub mod check;
+mod checkpoint;
+mod checkpointing;
 pub mod compaction;
 pub mod disk;
 pub mod format;
@@ -17,6 +19,7 @@ pub mod log;
 pub mod pages;
 mod reading;
 pub mod recovery;
+mod rows;
 pub mod scrub;
 pub mod space;
 pub mod table;
@@ -34,6 +37,7 @@ use potluck_proto::blocks::BlockTree;
 use potluck_proto::id::{Digest, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 
+use self::checkpoint::Checkpoint;
 use self::disk::Disk;
 use self::format::{BLOCK, FormatError, Kind, PAYLOAD_LIMIT, Record, RecordHeader, StoreId, Trashed};
 use self::index::Index;
@@ -100,7 +104,7 @@ pub struct Stats {
     pub bytes: u64,
     /// Bytes of live records.
     pub live: u64,
-    /// Segments in the index.
+    /// Segments in the checkpoint or the index.
     pub indexed: u64,
     /// Regions that recovery could not read.
     pub gaps: u64,
@@ -130,6 +134,7 @@ pub struct SegmentStore {
     segment_bytes: u64,
     found: Found,
     index: Option<Index>,
+    checkpoint: Mutex<Checkpoint>,
     /// Segments that must not be indexed, because parts of them are lost or may not be durable.
     unindexed: Mutex<BTreeSet<u64>>,
     /// The first segment created since startup.
@@ -165,7 +170,8 @@ impl SegmentStore {
     /// Opens or creates the store. Damage is not an error: see [`SegmentStore::found`].
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Self, StoreError> {
         let table = Table::new(options.trash_ms);
-        let opened = recovery::open(&disk, options.fresh, options.index.as_deref(), table, &options.progress)?;
+        let (opened, checkpoint) =
+            recovery::open_with_checkpoint(&disk, options.fresh, options.index.as_deref(), table, &options.progress)?;
         tracing::info!(
             segments = opened.found.segments,
             indexed = opened.found.indexed,
@@ -200,6 +206,7 @@ impl SegmentStore {
             segment_bytes: options.segment_bytes,
             found: opened.found,
             index: opened.index,
+            checkpoint: Mutex::new(checkpoint),
             unindexed: Mutex::default(),
             first: opened.next_segment,
             writer: Mutex::default(),
@@ -272,8 +279,10 @@ impl SegmentStore {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let table = lock(&self.table);
-        let segments = table.segments();
-        let indexed = |segment: &&u64| self.index.as_ref().is_some_and(|index| index.covers(**segment));
+        let (segments, checkpoint) = (table.segments(), lock(&self.checkpoint));
+        let indexed = |segment: &&u64| {
+            checkpoint.listed.contains(segment) || self.index.as_ref().is_some_and(|index| index.covers(**segment))
+        };
         Stats {
             segments: segments.len() as u64,
             bytes: table.bytes(),
@@ -289,11 +298,12 @@ impl SegmentStore {
     pub fn index_segments(&self, most: usize) -> usize {
         let Some(index) = &self.index else { return 0 };
         let active = self.log.active();
-        let segments: Vec<u64> = lock(&self.table).segments().keys().copied().collect();
+        let segments: BTreeSet<u64> = lock(&self.table).segments().keys().copied().collect();
         let left: Vec<u64> = {
-            let unindexed = lock(&self.unindexed);
-            let left = segments.into_iter().filter(|segment| active != Some(*segment) && !index.covers(*segment));
-            left.filter(|segment| !unindexed.contains(segment)).collect()
+            let (unindexed, checkpoint) = (lock(&self.unindexed), lock(&self.checkpoint));
+            // Both are in order, so one pass finds the few that the checkpoint lacks.
+            let left = segments.difference(&checkpoint.listed).copied();
+            left.filter(|it| active != Some(*it) && !index.covers(*it) && !unindexed.contains(it)).collect()
         };
         for segment in left.iter().take(most) {
             let file = self.files.get(&*self.disk, *segment);
@@ -333,6 +343,10 @@ impl SegmentStore {
             return;
         }
         self.count_lost(key);
+        // The list may be of another segment, and a tombstone would also cover a sound copy that the table lacks.
+        if !self.matches_list(seen.place.segment).unwrap_or(false) {
+            return lock(&self.table).forget(key, seen.place);
+        }
         let header = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8) };
         if let Err(error) = self.log.append(Job::new(&*self.disk, header, &[], &[], &[])) {
             tracing::error!(%error, "a damaged shard could not be recorded: the next start finds it again");

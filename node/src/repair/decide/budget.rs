@@ -28,6 +28,15 @@ pub fn background_cost(bytes: usize, since_client: Option<Duration>, urgent: boo
     }
 }
 
+/// The time that a spinning disk takes for a seek.
+const SEEK: Duration = Duration::from_millis(10);
+
+/// How long background work leaves the disk to clients after it has made so many `seeks`.
+pub(crate) fn seek_pause(seeks: u64, since_client: Option<Duration>) -> Duration {
+    let seeks = u32::try_from(seeks).unwrap_or(u32::MAX);
+    if is_near(since_client) { SEEK * (GIVES_WAY as u32 - 1) * seeks } else { Duration::ZERO }
+}
+
 /// Minimum cost of moving a shard, in bytes. Even a tiny one takes a call, and a seek or a sync.
 const SHARD_LEAST: usize = 64 << 10;
 
@@ -54,6 +63,7 @@ mod tests {
         assert_eq!(cost(Some(Duration::ZERO)), [1000, 400], "what is urgent less");
         assert_eq!(cost(Some(CLIENT_NEAR)), [100, 100]);
         assert_eq!([None, Some(Duration::ZERO)].map(|since| stretch(1 << 20, since)), [1 << 20, 256 << 10]);
+        assert_eq!([None, Some(Duration::ZERO)].map(|since| seek_pause(10, since).as_millis()), [0, 900]);
         assert_eq!(stretch(100, Some(Duration::ZERO)), 100);
     }
 

@@ -97,6 +97,9 @@ impl SegmentStore {
                 let room = self.disk.space()?.free + self.log.left();
                 let chosen = self.worth_emptying(self.need(), room).or_else(|| self.hiding_space(room));
                 let Some(segment) = chosen else { return Ok(Step::Idle) };
+                if !self.matches_list(segment)? {
+                    return Ok(Step::Idle);
+                }
                 self.begin_emptying(segment)
             }
         };
@@ -161,7 +164,7 @@ impl SegmentStore {
     pub(super) fn forget_segment(&self, emptying: &Emptying) -> io::Result<()> {
         let segment = emptying.segment;
         self.files.forget(segment);
-        if let Some(index) = &self.index {
+        if let Some(index) = self.index.as_ref().filter(|index| index.covers(segment)) {
             index.remove(segment);
         }
         lock(&self.unindexed).remove(&segment);

@@ -1,7 +1,8 @@
-//! Rebuilds the table at startup: reads every segment, keeps intact records and reports gaps.
+//! Rebuilds the table at startup: replays every segment, keeps intact records and reports gaps.
 //!
-//! A segment's record list comes from a valid index entry, or failing that from its footer. An unsealed segment is
-//! scanned and fully verified, because a crash may have torn its last write. No existing segment is appended to.
+//! A segment's record list comes from the checkpoint, from a valid index entry, or failing both from its footer. An
+//! unsealed segment is scanned and fully verified, because a crash may have torn its last write. No existing segment is
+//! appended to.
 //!
 //! A lost record may have revived a shard, so after a loss trashed shards count as live. It may also be a deleted
 //! shard, so tombstones are kept.
@@ -14,19 +15,21 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 
+use super::checkpoint::{Checkpoint, Loader};
 use super::disk::shelves::DROPPED;
 use super::disk::{self, Disk, DiskFile};
 use super::format::{
     BLOCK, FormatError, Kind, RECORD_LEN, Record, RecordHeader, Seal, SegmentHeader, StoreId, decode_footer,
 };
-use super::index::{Index, Mark, Rows};
+use super::index::Index;
 use super::log::{segment_name, segment_number};
+use super::rows::{Mark, Rows};
 use super::table::Table;
 
 /// The file that names the store: a segment's header with the number 0.
 pub const STORE_NAME: &str = "store";
 
-/// Segments between two progress messages.
+/// Segments between two progress messages, while their footers have to be read.
 const PROGRESS_SEGMENTS: u64 = 64;
 
 /// Read size in bytes when scanning a segment.
@@ -58,7 +61,7 @@ pub struct Contents {
     pub unreadable: bool,
     /// The byte offset of the trailing zeros in an unsealed segment.
     pub end: u64,
-    /// The index entry, if it is used instead of `records`.
+    /// The list from the checkpoint or the index, if it is used instead of `records`.
     indexed: Option<Rows>,
 }
 
@@ -126,7 +129,7 @@ pub struct Found {
     pub segments: u64,
     /// Sealed segments.
     pub sealed: u64,
-    /// Segments loaded from the index.
+    /// Segments loaded from the checkpoint or the index.
     pub indexed: u64,
     /// Records.
     pub records: u64,
@@ -203,6 +206,13 @@ pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result
 pub fn mark(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<Mark> {
     let len = file.len()?;
     Ok(seal(file, store, segment, len).map_or(Mark::unsealed(len), |seal| Mark::sealed(&seal)))
+}
+
+/// The mark and the records of a segment that is sealed, and whose footer is sound.
+pub(super) fn footer(file: &dyn DiskFile, store: StoreId, segment: u64) -> Option<(Mark, Vec<RecordHeader>)> {
+    let len = file.len().ok()?;
+    let seal = seal(file, store, segment, len)?;
+    Some((Mark::sealed(&seal), sealed(file, &seal, len)?))
 }
 
 fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&Index>) -> Result<Contents, Unusable> {
@@ -400,23 +410,27 @@ fn read_all(
     disk: &dyn Disk,
     store: StoreId,
     numbers: &[u64],
-    index: Option<&Path>,
+    (loader, index): (&mut Loader<'_>, Option<&Path>),
     mut take: impl FnMut(u64, Result<Contents, Unusable>),
 ) -> io::Result<Option<Index>> {
+    let contents_of = |loader: &mut Loader<'_>, segment, index: Option<&Index>| match loader.take(segment) {
+        Some(rows) => Ok(Contents { sealed: true, indexed: Some(rows), ..Contents::default() }),
+        None => read_one(disk, store, segment, index),
+    };
     let Some(folder) = index else {
-        numbers.iter().for_each(|segment| take(*segment, read_one(disk, store, *segment, None)));
+        numbers.iter().for_each(|segment| take(*segment, contents_of(loader, *segment, None)));
         return Ok(None);
     };
     std::thread::scope(|scope| {
         let (sender, read) = mpsc::sync_channel(1);
         let reader = move || {
             let index = Index::open(folder, store);
-            index.retain(&numbers.iter().copied().collect());
             for segment in numbers {
-                if sender.send((*segment, read_one(disk, store, *segment, Some(&index)))).is_err() {
+                if sender.send((*segment, contents_of(loader, *segment, Some(&index)))).is_err() {
                     break;
                 }
             }
+            index.retain(&numbers.iter().copied().filter(|it| !loader.checkpoint.listed.contains(it)).collect());
             index.rest();
             index
         };
@@ -458,8 +472,7 @@ pub struct Opened {
 
 /// The segments that stand for dropped disks. Any record may have had a newer one there, so a disk that was just
 /// dropped gets the number after the `last`.
-fn dropped(disk: &dyn Disk, last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
-    let names = disk.list()?;
+fn dropped(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
     let mut all: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED)?)).collect();
     if names.iter().any(|name| name == DROPPED) {
         let next = last.max(all.last()).map_or(1, |last| last + 1);
@@ -476,22 +489,35 @@ pub fn open(
     disk: &Arc<dyn Disk>,
     fresh: StoreId,
     index: Option<&Path>,
-    mut table: Table,
+    table: Table,
     progress: &Progress,
 ) -> io::Result<Opened> {
+    open_with_checkpoint(disk, fresh, index, table, progress).map(|(opened, _)| opened)
+}
+
+/// As [`open`], and says what it has taken from the checkpoint.
+pub(super) fn open_with_checkpoint(
+    disk: &Arc<dyn Disk>,
+    fresh: StoreId,
+    index: Option<&Path>,
+    mut table: Table,
+    progress: &Progress,
+) -> io::Result<(Opened, Checkpoint)> {
     // Make the listing durable, or a crash could bring back an unlinked file.
     disk.sync_folder()?;
-    let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| segment_number(name)).collect();
+    let names = disk.list()?;
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     let store = store_id(&**disk, &numbers, fresh)?;
-    let mut found = Found { lacking: dropped(&**disk, numbers.last())?, ..Found::default() };
+    let mut found = Found { lacking: dropped(&**disk, &names, numbers.last())?, ..Found::default() };
     let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
-    let count = numbers.len();
+    let (count, mut loader) = (numbers.len(), Loader::new(&**disk, store, &names, next_segment)?);
     progress.begin(count as u64);
     let (mut empty, mut shortage) = (Vec::new(), None);
-    let index = read_all(&**disk, store, &numbers, index, |segment, read| {
+    let index = read_all(&**disk, store, &numbers, (&mut loader, index), |segment, read| {
         let number = progress.step();
-        if number > 0 && number.is_multiple_of(PROGRESS_SEGMENTS) {
+        let is_slow = !read.as_ref().is_ok_and(|contents| contents.indexed.is_some());
+        if is_slow && number > 0 && number.is_multiple_of(PROGRESS_SEGMENTS) {
             tracing::info!(segments = number, of = count, indexed = found.indexed, "reading the log");
         }
         let name = segment_name(segment);
@@ -548,7 +574,7 @@ pub fn open(
         table.doubt_trash(*segment);
     }
     table.settle();
-    Ok(Opened { store, table, next_segment, found, index })
+    Ok((Opened { store, table, next_segment, found, index }, loader.checkpoint))
 }
 
 #[cfg(test)]

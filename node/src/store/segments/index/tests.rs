@@ -1,6 +1,8 @@
 //! The index answers correctly or not at all.
 
 use super::*;
+use crate::store::VaultTag;
+use crate::store::segments::format::{BLOCK, Kind, Trashed};
 
 impl Index {
     /// Whether sled works.

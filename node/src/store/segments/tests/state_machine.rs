@@ -44,6 +44,8 @@ enum Call {
     Expired(u64, Name, usize),
     Keep(u8, u8, usize),
     Compact,
+    /// Lists all but so many of the newest segments, so many at once.
+    Checkpoint(usize, usize),
     /// Closed cleanly and reopened.
     Reopen,
     /// The power fails between two calls.
@@ -66,6 +68,7 @@ fn call() -> impl Strategy<Value = Call> {
         1 => (0..TIMES, name(), 0..4_usize).prop_map(|(now, after, limit)| Call::Expired(now, after, limit)),
         2 => (0..VAULTS, any::<u8>(), 0..40_000_usize).prop_map(|(vault, value, len)| Call::Keep(vault, value, len)),
         3 => Just(Call::Compact),
+        2 => (0..3_usize, 1..4_usize).prop_map(|(newest, at_once)| Call::Checkpoint(newest, at_once)),
         1 => Just(Call::Reopen),
         1 => Just(Call::Crash),
     ]
@@ -220,6 +223,10 @@ impl Pair {
                 self.heads.insert([vault; 32], payload);
             }
             Call::Compact => while self.store().compact().unwrap().is_some() {},
+            Call::Checkpoint(newest, at_once) => {
+                self.store().verify_checkpoint(at_once).unwrap();
+                while self.store().checkpoint_step_with(newest, at_once).unwrap() > 0 {}
+            }
             Call::Reopen => self.open(),
             Call::Crash => {
                 self.disk.crash();

@@ -1,0 +1,168 @@
+//! The checkpoint: the record lists of a large store's older segments, in a few long files.
+//!
+//! A start replays these lists without opening their segments, which would take two seeks each. It compares them with
+//! the segments afterwards, while the node serves. The log stays the only truth: the list of a missing segment is
+//! skipped, and a segment without a sound list is read. Layout: FORMAT.md, "Checkpoint".
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::Digest;
+
+use super::disk::{self, Disk};
+use super::format::{BLOCK, StoreId};
+use super::rows::{Mark, Rows};
+
+const MAGIC: &[u8; 8] = b"potcheck";
+const VERSION: u16 = 1;
+const SUFFIX: &str = ".checkpoint";
+
+/// Segment numbers that share a file. With full segments of usual shards, that file has about 14 MB.
+const SPAN: u64 = 1024;
+
+/// Most bytes of rows in a file. Further segments stay in the index.
+pub(super) const ROWS_LIMIT: usize = 32 << 20;
+
+/// Most bytes of a file: each list has less than 64 bytes before its rows.
+const FILE_LIMIT: u64 = ROWS_LIMIT as u64 + 64 * SPAN + BLOCK as u64;
+
+/// What a file holds: the mark and the encoded rows of each segment.
+pub(super) type Lists = BTreeMap<u64, (Mark, Bytes)>;
+
+/// One of the files, by the first of its segment numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Part(u64);
+
+impl Part {
+    pub(super) fn of(segment: u64) -> Self {
+        Self(segment / SPAN * SPAN)
+    }
+
+    pub(super) fn segments(self) -> Range<u64> {
+        self.0..self.0.saturating_add(SPAN)
+    }
+
+    pub(super) fn name(self) -> String {
+        format!("{:016x}{SUFFIX}", self.0)
+    }
+
+    fn named(name: &str) -> Option<Self> {
+        let first = u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
+        Some(Self::of(first)).filter(|part| part.name() == name)
+    }
+
+    /// The file's lists. A file that cannot be used has none.
+    pub(super) fn read(self, disk: &dyn Disk, store: StoreId) -> Lists {
+        let bytes = disk.open(&self.name()).and_then(|file| file.read_at(0..file.len()?.min(FILE_LIMIT)));
+        let lists = bytes.and_then(|bytes| decode(&bytes, store).map_err(io::Error::other));
+        lists.unwrap_or_else(|error| {
+            tracing::warn!(%error, name = self.name(), "a file of the checkpoint cannot be used: reading its segments");
+            Lists::new()
+        })
+    }
+
+    /// Replaces the file, or removes it if there are no lists. Durable on return.
+    pub(super) fn write(self, disk: &dyn Disk, store: StoreId, lists: &Lists) -> io::Result<()> {
+        if !lists.is_empty() {
+            let written = disk::replace(disk, &self.name(), &encode(lists, store));
+            return written.inspect_err(|_| _ = disk.unlink(&format!("{}.new", self.name())));
+        }
+        match disk.unlink(&self.name()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => disk.sync_folder(),
+        }
+    }
+}
+
+fn encode(lists: &Lists, store: StoreId) -> Vec<u8> {
+    let mut encoder = Encoder::new();
+    encoder.raw(MAGIC).u16(VERSION).raw(&store.0).u32(lists.len() as u32);
+    for (segment, (mark, rows)) in lists {
+        encoder.u64(*segment).u64(mark.len).u32(mark.count).raw(mark.headers.as_bytes());
+        encoder.u32(rows.len() as u32).raw(rows);
+    }
+    let checksum = Digest::of(encoder.as_slice());
+    encoder.raw(checksum.as_bytes());
+    let mut bytes = encoder.into_bytes();
+    bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    bytes
+}
+
+fn decode(bytes: &Bytes, store: StoreId) -> Result<Lists, DecodeError> {
+    let (mut decoder, mut lists) = (Decoder::new(bytes), Lists::new());
+    if (decoder.array("magic")?, decoder.u16("version")?, decoder.array("store")?) != (*MAGIC, VERSION, store.0) {
+        return Err(DecodeError::Invalid { field: "header", why: "of another store or version" });
+    }
+    for _ in 0..u64::from(decoder.u32("lists")?).min(SPAN) {
+        let segment = decoder.u64("segment")?;
+        let mark = Mark { len: decoder.u64("length")?, count: decoder.u32("count")?, headers: decoder.id("headers")? };
+        let len = decoder.u32("bytes of rows")? as usize;
+        lists.insert(segment, (mark, bytes.slice_ref(decoder.raw("rows", len)?)));
+    }
+    let covered = &bytes[..bytes.len() - decoder.left()];
+    match decoder.id::<Digest>("checksum")? == Digest::of(covered) {
+        true => Ok(lists),
+        false => Err(DecodeError::Invalid { field: "checksum", why: "does not match" }),
+    }
+}
+
+/// What an open store knows of its checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct Checkpoint {
+    /// The files on the disk, each with the number of its lists.
+    pub(super) parts: BTreeMap<Part, usize>,
+    /// The segments with a list that is not known to be wrong. Some may have been removed since.
+    pub(super) listed: BTreeSet<u64>,
+    /// The segments that the start has not opened, each with the mark that it should have.
+    pub(super) unverified: BTreeMap<u64, Mark>,
+    /// The segments that have not matched their lists, and the files that still have such a list.
+    pub(super) changed: BTreeSet<u64>,
+    pub(super) wrong: BTreeSet<Part>,
+    /// The segments that get no list in this run: they are unsealed or damaged, or their file is full.
+    pub(super) unfit: BTreeSet<u64>,
+}
+
+/// Hands a start the lists in the order of the segments, with one file in memory.
+pub(super) struct Loader<'a> {
+    disk: &'a dyn Disk,
+    store: StoreId,
+    loaded: Option<Part>,
+    lists: Lists,
+    pub(super) checkpoint: Checkpoint,
+}
+
+impl<'a> Loader<'a> {
+    /// Finds the files among these `names`. If the newest segments were deleted, their numbers from `next_segment` on
+    /// are used again. So it removes the files that list such a number.
+    pub(super) fn new(disk: &'a dyn Disk, store: StoreId, names: &[String], next_segment: u64) -> io::Result<Self> {
+        let mut checkpoint = Checkpoint::default();
+        for part in names.iter().filter_map(|name| Part::named(name)) {
+            let is_behind = |lists: Lists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
+            if part.segments().end <= next_segment || is_behind(part.read(disk, store)) {
+                checkpoint.parts.insert(part, 0);
+            } else {
+                part.write(disk, store, &Lists::new())?;
+            }
+        }
+        Ok(Self { disk, store, loaded: None, lists: Lists::new(), checkpoint })
+    }
+
+    /// The rows of a segment, if the checkpoint has them.
+    pub(super) fn take(&mut self, segment: u64) -> Option<Rows> {
+        let part = Part::of(segment);
+        let count = self.checkpoint.parts.get_mut(&part)?;
+        if self.loaded.replace(part) != Some(part) {
+            self.lists.clear();
+            self.lists = part.read(self.disk, self.store);
+            *count = self.lists.len();
+        }
+        let (mark, bytes) = self.lists.remove(&segment)?;
+        let rows = Rows::new(bytes, self.store, segment)?;
+        self.checkpoint.listed.insert(segment);
+        self.checkpoint.unverified.insert(segment, mark);
+        Some(rows)
+    }
+}

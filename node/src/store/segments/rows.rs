@@ -1,0 +1,132 @@
+//! A segment's record list in short form, as the index and the checkpoint keep it. Layout: FORMAT.md, "Index".
+
+use bytes::Bytes;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::Digest;
+
+use super::format::{BLOCK, COMPLETE, DAMAGED, Kind, RecordHeader, Seal, StoreId, TRASHED, Trashed};
+use crate::store::VaultTag;
+
+/// A segment's fingerprint, which its rows must match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    /// Length of the segment's file, in bytes.
+    pub len: u64,
+    /// The number of records, including padding; 0 if the segment is not sealed.
+    pub count: u32,
+    /// BLAKE3 of their headers; zeros if the segment is not sealed.
+    pub headers: Digest,
+}
+
+impl Mark {
+    /// The mark of a sealed segment.
+    #[must_use]
+    pub fn sealed(seal: &Seal) -> Self {
+        Self { len: seal.len, count: seal.count, headers: seal.headers }
+    }
+
+    /// The mark of an unsealed segment that will never be written again.
+    #[must_use]
+    pub fn unsealed(len: u64) -> Self {
+        Self { len, count: 0, headers: Digest([0; 32]) }
+    }
+}
+
+pub(super) fn encode_rows(records: &[RecordHeader]) -> Vec<u8> {
+    let mut encoder = Encoder::new();
+    for header in records {
+        encoder.u8(header.kind as u8).u32(header.sequence as u32).u32(header.payload_len);
+        if header.kind == Kind::Padding {
+            continue;
+        }
+        encoder.raw(&header.key).u8(header.index).u8(header.flags()).u8(header.scheme.0).u8(header.scheme.1);
+        encoder.u32(header.header_len).u32(header.tree_len).u64(header.generation).u64(header.touched);
+        if header.kind == Kind::Shard {
+            encoder.raw(&header.vault.0);
+        }
+        if let Some(trashed) = header.trashed {
+            encoder.u64(trashed.to_field());
+        }
+    }
+    encoder.into_bytes()
+}
+
+/// A segment's rows, verified against their hash.
+pub struct Rows {
+    bytes: Bytes,
+    store: StoreId,
+    segment: u64,
+}
+
+impl Rows {
+    /// `None` if a row cannot be decoded.
+    pub(super) fn new(bytes: Bytes, store: StoreId, segment: u64) -> Option<Self> {
+        let rows = Self { bytes, store, segment };
+        let are_sound = rows.records().all(|record| record.is_ok());
+        are_sound.then_some(rows)
+    }
+
+    /// Decodes the headers, without time and hash. Records are contiguous, so their lengths give their offsets.
+    fn records(&self) -> impl Iterator<Item = Result<RecordHeader, DecodeError>> {
+        let mut decoder = Decoder::new(&self.bytes);
+        let mut offset = BLOCK as u64;
+        std::iter::from_fn(move || {
+            if decoder.left() == 0 {
+                return None;
+            }
+            let header = decode_row(&mut decoder, self.store, self.segment, offset);
+            offset += header.as_ref().map_or(0, RecordHeader::extent);
+            Some(header)
+        })
+        .scan(false, |ended, record| {
+            // Stop after the first invalid row.
+            let goes_on = !*ended;
+            *ended |= record.is_err();
+            goes_on.then_some(record)
+        })
+    }
+
+    /// The headers, without time and hash, in order.
+    pub fn headers(&self) -> impl Iterator<Item = RecordHeader> {
+        // `Rows::new` has already checked that every row decodes.
+        self.records().map_while(Result::ok)
+    }
+}
+
+fn decode_row(
+    decoder: &mut Decoder<'_>,
+    store: StoreId,
+    segment: u64,
+    offset: u64,
+) -> Result<RecordHeader, DecodeError> {
+    let kind = Kind::from_byte(decoder.u8("kind")?).ok_or(DecodeError::Invalid { field: "kind", why: "unknown" })?;
+    let sequence = segment << 32 | u64::from(decoder.u32("count")?);
+    let payload_len = decoder.u32("payload length")?;
+    let bare = RecordHeader {
+        sequence,
+        generation: sequence,
+        store,
+        segment,
+        offset,
+        payload_len,
+        ..RecordHeader::bare(kind, [0; 32], 0)
+    };
+    if kind == Kind::Padding {
+        return Ok(bare);
+    }
+    let (key, index, flags) = (decoder.array("key")?, decoder.u8("index")?, decoder.u8("flags")?);
+    Ok(RecordHeader {
+        key,
+        index,
+        complete: flags & COMPLETE != 0,
+        damaged: flags & DAMAGED != 0,
+        scheme: (decoder.u8("k")?, decoder.u8("m")?),
+        header_len: decoder.u32("header length")?,
+        tree_len: decoder.u32("tree length")?,
+        generation: decoder.u64("generation")?,
+        touched: decoder.u64("touched")?,
+        vault: if kind == Kind::Shard { VaultTag(decoder.array("vault")?) } else { VaultTag::default() },
+        trashed: if flags & TRASHED != 0 { Some(Trashed::from_field(decoder.u64("trashed")?)) } else { None },
+        ..bare
+    })
+}

@@ -1,0 +1,44 @@
+//! The loop that verifies the store's checkpoint after a start, and then keeps it up to date.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::core::Core;
+use crate::upkeep::rest;
+
+/// Segments that are compared in one step. Each takes a seek, and another for its inode.
+const VERIFIED_AT_ONCE: usize = 16;
+
+/// The pause after each file that was read. It leaves a spinning disk idle for at least a third of the time.
+const PAUSE_A_FILE: Duration = Duration::from_millis(10);
+
+/// Time between two looks for a file that is due. A look does not touch the disk.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pause after a failure, as on a full disk.
+const RETRY: Duration = Duration::from_secs(5 * 3600);
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let mut pause = Duration::ZERO;
+    while rest(&mut stop, pause).await {
+        pause = INTERVAL;
+        if !core.store.needs_checkpoint() {
+            continue;
+        }
+        let step = |core: &Core| match core.store.verify_checkpoint(VERIFIED_AT_ONCE)? {
+            0 => core.store.checkpoint_step(),
+            compared => Ok(compared),
+        };
+        match core.blocking(step).await.flatten() {
+            Ok(0) => {}
+            Ok(files) => pause = (PAUSE_A_FILE * files as u32).max(core.seek_pause(2 * files as u64)),
+            Err(error) => {
+                tracing::warn!(%error, "the store's checkpoint cannot be kept up to date: the next start may take longer");
+                pause = RETRY;
+            }
+        }
+    }
+}
