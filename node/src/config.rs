@@ -44,6 +44,9 @@ pub const ADVERTISE_LIMIT: usize = 8;
 /// Lowest background budget, in bytes per second. Below it, repairing one 16 MiB stripe would take minutes.
 const BUDGET_MIN: u64 = 64 << 10;
 
+/// The default of `scrub_time`.
+pub(crate) const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
+
 /// The merged and validated configuration. See [`ConfigArgs::load`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -83,7 +86,7 @@ pub struct Config {
     pub trash_time: Duration,
     /// Time between two surveys of the stripes that this node is first responsible for.
     pub survey_interval: Duration,
-    /// Time in which scrub reads the whole log once.
+    /// Time in which scrub reads the whole log once. From 14 days on, a large log takes longer.
     pub scrub_time: Duration,
     /// The log format.
     pub log_format: LogFormat,
@@ -187,7 +190,8 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "survey-interval")]
     pub survey_interval: Option<Span>,
-    /// Time in which all data on this node is read and verified once. Default: 14d
+    /// Time in which all data on this node is read and verified once. With 14d or more, a terabyte takes at least
+    /// a week, which spares the disk. Default: 14d
     #[arg(long, env = variable("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "scrub-time")]
     pub scrub_time: Option<Span>,
@@ -292,7 +296,7 @@ impl Settings {
             lost_after: Some(Span(3 * DAY)),
             trash_time: Some(Span(7 * DAY)),
             survey_interval: Some(Span(MINUTE)),
-            scrub_time: Some(Span(14 * DAY)),
+            scrub_time: Some(Span(SCRUB_TIME)),
             log_format: Some(LogFormat::Text),
             log: Some("info".into()),
         }

@@ -5,6 +5,7 @@
 pub mod capacity;
 pub(crate) mod checkpoint;
 pub(crate) mod losses;
+pub(crate) mod scrubbing;
 pub mod trash;
 
 use std::path::Path;
@@ -31,21 +32,6 @@ use crate::store::segments::space::Need;
 #[doc(hidden)]
 pub use crate::released::upkeep::*;
 
-/// Longest pause between two scrub steps, so that a nearly empty node still notices new shards.
-const SCRUB_REST: Duration = Duration::from_secs(60);
-
-/// Shortest pause between two scrub steps, so that scrub never monopolises the disk.
-const SCRUB_PAUSE: Duration = Duration::from_millis(20);
-
-/// Bytes read per scrub step. Other reads wait about a millisecond for it.
-const SCRUB_STEP: u64 = 1 << 20;
-
-/// The most bytes per second that these steps and pauses allow.
-const SCRUB_RATE: u64 = SCRUB_STEP * 1000 / SCRUB_PAUSE.as_millis() as u64;
-
-/// With a shorter `scrub_time`, scrub cannot wait for the next shift.
-const SCRUB_IN_SHIFTS: Duration = Duration::from_secs(2 * 86_400);
-
 /// For this long after a start, scrub runs at any hour. The disk is turning, and may have been handled.
 const SCRUB_AT_START: Duration = Duration::from_secs(600);
 
@@ -67,23 +53,24 @@ pub(crate) async fn rest(stop: &mut watch::Receiver<bool>, time: Duration) -> bo
     }
 }
 
-/// Reads the whole log once in the configured time, until `stop` is set.
+/// Reads the whole log once in each period, until `stop` is set.
 pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Scrub, core.uptime());
     let mut at = read_cursor(&core.identity.folder);
     let mut noted = Instant::now();
-    let mut pause = SCRUB_PAUSE;
+    let mut pause = scrubbing::PAUSE;
     while rest(&mut stop, pause).await {
-        let keeps_shifts = fits_in_shifts(&core);
-        let scrub_time = core.config.scrub_time / if keeps_shifts { shift::ONE_IN } else { 1 };
+        let stored = core.store.with_table(|table| table.bytes());
+        let keeps_shifts = scrubbing::fits_in_shifts(&core.config, stored);
+        let scrub_time = scrubbing::period(&core.config, stored) / if keeps_shifts { shift::ONE_IN } else { 1 };
         if keeps_shifts && core.uptime() > SCRUB_AT_START && !shift::is_on((core.clock)()) {
             core.metrics.loop_ran(Loop::Scrub, Duration::ZERO, core.uptime());
-            pause = SCRUB_REST;
+            pause = scrubbing::REST;
             continue;
         }
         let began = Instant::now();
         let shared = core.clone();
-        let step = core.executor.run(move || shared.store.scrub(at, SCRUB_STEP)).await;
+        let step = core.executor.run(move || shared.store.scrub(at, scrubbing::STEP)).await;
         let (next, bytes) = match step {
             Ok(Ok(found)) => {
                 let done = (found.next, found.bytes);
@@ -100,9 +87,8 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
         };
         // Pause in proportion to the share of the log read. If nothing was, the pass is over or the disk is failing.
-        let part = bytes as f64 / core.store.with_table(|table| table.bytes()).max(1) as f64;
-        pause = if bytes == 0 && next.is_none_or(|next| next == at) { SCRUB_REST } else { SCRUB_PAUSE };
-        pause = pause.max(scrub_time.mul_f64(part.min(1.0)).min(SCRUB_REST));
+        let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(scrubbing::REST);
+        pause = if bytes == 0 && next.is_none_or(|next| next == at) { scrubbing::REST } else { scrubbing::PAUSE };
         at = next.unwrap_or_default();
         *core.activity.scrub() = at;
         if noted.elapsed() >= shift::SAVE_INTERVAL {
@@ -110,16 +96,10 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             noted = Instant::now();
         }
         core.pace(bytes as usize).await;
+        pause = pause.max(share.saturating_sub(began.elapsed())).max(core.seek_pause(1));
         core.metrics.loop_ran(Loop::Scrub, began.elapsed(), core.uptime());
     }
     note_cursor(&core, at).await;
-}
-
-/// Whether the shifts suffice to read the whole log in time, with half of the budget.
-fn fits_in_shifts(core: &Core) -> bool {
-    let (time, rate) = (core.config.scrub_time, core.config.background_budget.min(SCRUB_RATE) / 2);
-    let most = (time / shift::ONE_IN).as_secs().saturating_mul(rate);
-    time >= SCRUB_IN_SHIFTS && core.store.with_table(|table| table.bytes()) <= most
 }
 
 async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {

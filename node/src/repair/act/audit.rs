@@ -1,7 +1,7 @@
 //! Audits: challenges the holders of a stripe's other shards to prove a random kibibyte.
 //!
 //! Each shard is due twice a week, at a time derived from its stripe's id. The other holders take turns to challenge
-//! it. So the cost grows with the data, not with the number of nodes, and is the same at every hour.
+//! it. A large node challenges only a random sample of the due shards, so its cost does not grow with its data.
 //!
 //! One holder proves a new stripe and marks it complete. The others copy the mark.
 
@@ -11,6 +11,8 @@ use std::sync::Arc;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -18,16 +20,17 @@ use super::{challenge, poll};
 use crate::core::Core;
 use crate::membership::View;
 use crate::monitoring::metrics::label::{AuditResult, Loop};
+use crate::repair::decide::agenda::BATCH;
 use crate::repair::decide::census::shards;
-use crate::repair::decide::rota::{DOUBTED, cycle, place_of, places, turn};
+use crate::repair::decide::rota::{AUDITED, DOUBTED, cycle, place_of, places, turn};
 use crate::shift;
 
 // At their released paths too.
 #[doc(hidden)]
 pub use crate::repair::decide::rota::{CYCLE, INTERVAL};
 
-/// Most stripes due in one round. A node with millions audits each less often.
-const DUE: usize = 1024;
+/// Most due stripes that a round picks from. A node with 8 TB has a third as many.
+const DUE: usize = 4096;
 
 /// New stripes proved in one round.
 const PROVED: usize = 16;
@@ -53,7 +56,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             () = tokio::time::sleep(INTERVAL) => {}
         }
         let (began, now_ms) = (Instant::now(), shift::working_ms((core.clock)()));
-        let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms);
+        let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms, &mut rng);
         let new = new_stripes(&core, StripeId(rng.random()));
         let view = core.membership.view();
         let members = view.table.electors().filter(|node| *node != view.me);
@@ -67,7 +70,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let sample = some_stripes(&core, StripeId(rng.random()), from_doubted);
         let stripes: BTreeSet<StripeId> = due.iter().chain(&new).copied().chain(sample).collect();
         let stripes: Vec<StripeId> = stripes.into_iter().collect();
-        for stripes in stripes.chunks(DUE) {
+        for stripes in stripes.chunks(BATCH) {
             let at = core.situation();
             let whom = |stripe: &StripeId, scheme: Scheme| match new.contains(stripe) || due.contains(stripe) {
                 true => &at.along_walk(stripe, scheme, scheme.n(), |node| !doubted.contains_key(node)) | &failing,
@@ -147,14 +150,17 @@ fn new_stripes(core: &Core, from: StripeId) -> BTreeSet<StripeId> {
     stripes.filter(|stripe| !core.store.held(stripe).iter().any(|held| held.complete)).take(PROVED).collect()
 }
 
-/// The stripes that fell due between two wall-clock times.
-fn due(core: &Core, last_ms: u64, now_ms: u64) -> BTreeSet<StripeId> {
-    let mut due = BTreeSet::new();
+/// The stripes that fell due between two wall-clock times, or a sample of them that no peer can foresee.
+fn due(core: &Core, last_ms: u64, now_ms: u64, rng: &mut StdRng) -> BTreeSet<StripeId> {
+    let mut due = Vec::new();
     for places in places(last_ms, now_ms).into_iter().filter(|places| !places.is_empty()) {
         let mut from = [0; 32];
         from[..8].copy_from_slice(&places.start.to_be_bytes());
         let stripes = core.store.stripes(Some(StripeId(from)), DUE).into_iter();
         due.extend(stripes.take_while(|stripe| place_of(stripe) < places.end));
     }
-    due
+    if due.len() > AUDITED {
+        due.shuffle(rng);
+    }
+    due.into_iter().take(AUDITED).collect()
 }

@@ -8,12 +8,17 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use crate::shift;
 
-/// Time in which each shard is challenged once. With whole days, a node that is off every night would never have some
-/// shards challenged. This gives four turns, at different hours, in the two weeks within which each must be audited.
+/// Time in which each shard is due once. With whole days, a node that is off every night would never have some shards
+/// challenged. This gives four turns, at different hours, in two weeks.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 
 /// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Most of the due shards that a node challenges in a round. That is 4,600 a day, and all of them on a node with up to
+/// about 8,000 shards. A peer that has dropped one shard in a thousand fails several audits a day.
+pub(crate) const AUDITED: usize = 8;
+pub(crate) const AUDITED_IN_CYCLE: u64 = AUDITED as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / shift::ONE_IN as u64;
 
 /// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
 pub(crate) const DOUBTED: usize = 4;

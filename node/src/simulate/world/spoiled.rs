@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::repair::decide::rota::{CYCLE, DOUBTED, INTERVAL};
+use crate::repair::decide::rota::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
 use crate::repair::decide::scores::{Scores, Trust};
 
 /// Audits that a node passed before: more than its peers remember.
@@ -35,7 +35,7 @@ impl World<'_> {
     fn until_excluded(&mut self, number: usize) -> Duration {
         let (scores, node) = (Scores::default(), self.nodes[number].id);
         (0..PASSED).for_each(|_| scores.audited(node, true));
-        let shards = (self.model.stored / self.model.shard_len()).max(1);
+        let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITED_IN_CYCLE);
         let peers = self.members().saturating_sub(1).max(1);
         let up = match self.model.churn {
             Churn::Random { away, .. } => 1.0 - away,
