@@ -300,6 +300,14 @@ impl Core {
         seek_pause(seeks, self.since_client())
     }
 
+    /// Waits for that pause, or until no client is served any more.
+    pub(crate) async fn yield_disk(&self, seeks: u64) {
+        let over = Instant::now() + self.seek_pause(seeks);
+        while Instant::now() < over && !self.seek_pause(1).is_zero() {
+            tokio::time::sleep(self.seek_pause(1)).await;
+        }
+    }
+
     async fn charge(&self, bytes: usize, urgent: bool) {
         let cost = background_cost(bytes, self.since_client(), urgent);
         tokio::time::sleep_until(self.budget.turn(cost, Instant::now())).await;

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::core::Core;
 use crate::monitoring::metrics::label::Loop;
 use crate::repair::act::{challenge, poll};
+use crate::store::segments::space::Need;
 use crate::store::{ShardKey, StoreError};
 
 /// Time between two rounds.
@@ -160,7 +161,13 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
         while let (false, Some((node, _))) = (may_go, others.next()) {
             may_go = challenge::is_safe_with(core, &view, key.stripe, *node, key.index).await;
         }
-        deleted += u64::from(may_go && delete(core, *key, since_ms).await?);
+        if may_go && delete(core, *key, since_ms).await? {
+            deleted += 1;
+            // A write and its sync. While space is short, puts may be waiting for the end of this round.
+            if !core.seek_pause(2).is_zero() && core.store.need() == Need::None {
+                core.yield_disk(2).await;
+            }
+        }
     }
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash");

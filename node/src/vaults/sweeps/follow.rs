@@ -35,8 +35,9 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 /// Time until the next check if work is left.
 const RETRY: Duration = Duration::from_secs(60);
 
-/// Stripes per batch.
+/// Stripes per batch, and while clients are served. Each may take three seeks.
 const BATCH: usize = 256;
+const BESIDE_CLIENTS: usize = 16;
 
 /// Nodes asked at once.
 const AT_ONCE: usize = 16;
@@ -124,15 +125,15 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
 async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     let following = core.sweeps.following(true);
     let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
-    let running_ms = core.running_ms();
     let (mut after, mut gone, mut waiting) = (None, 0, BTreeMap::new());
     loop {
-        let stripes = core.store.stripes(after, BATCH);
+        let stripes = core.store.stripes(after, if core.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
-        let vaults = vaults.clone();
+        let (vaults, running_ms) = (vaults.clone(), core.running_ms());
         let sorted = core.blocking(move |core| core.sweeps.sort_out(&vaults, &stripes, running_ms)).await??;
         core.pace(sorted.read as usize * LOOK_BYTES).await;
+        core.yield_disk(sorted.read + 2 * sorted.gone).await;
         core.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
         sorted.waiting.into_iter().for_each(|(vault, bytes)| *waiting.entry(vault).or_default() += bytes);
