@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::core::{Core, Renewal};
+use crate::store::segments::vanished::Watch;
 use crate::upkeep::{rest, rewrite};
 
 /// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
@@ -18,9 +19,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let (mut announced, mut reported) = (core.store.lineage(), BTreeSet::new());
+    let (mut announced, mut reported, mut folder) = (core.store.lineage(), BTreeSet::new(), Watch::default());
     while rest(&mut stop, INTERVAL).await {
-        if let Err(error) = salvage(&core, &mut reported).await {
+        if let Err(error) = salvage(&core, &mut folder, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
         core.store.take_lost().into_iter().for_each(|stripe| core.alerts.add(stripe));
@@ -35,8 +36,11 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Saves what is left of deleted segments. Each is `reported` once, although a failing disk makes it come up again.
-async fn salvage(core: &Arc<Core>, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
-    let vanished = core.blocking(|core| core.store.vanished()).await??;
+async fn salvage(core: &Arc<Core>, folder: &mut Watch, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
+    let mut watch = std::mem::take(folder);
+    let (vanished, watch) = core.blocking(move |core| (core.store.vanished_since(&mut watch), watch)).await?;
+    *folder = watch;
+    let vanished = vanished?;
     reported.retain(|segment| vanished.contains(segment));
     for segment in vanished {
         let salvaged = core.blocking(move |core| core.store.salvage(segment)).await?;

@@ -12,7 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use potluck_proto::buffers::Pool;
@@ -48,6 +48,10 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     /// Names of the files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
+    /// When a name last changed in each of its folders, if that is known. A coarse clock may hide a change.
+    fn listing_changed(&self) -> Option<Vec<SystemTime>> {
+        None
+    }
     /// Renames a file, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Truncates a file that is not being written to `len` bytes. Durable once the file is synced.
@@ -213,6 +217,11 @@ impl Disk for FolderDisk {
             )));
         }
         Ok(names)
+    }
+
+    fn listing_changed(&self) -> Option<Vec<SystemTime>> {
+        let folders = self.shelves.iter().map(|(shelf, _)| shelf).chain([&self.folder]);
+        folders.map(|folder| fs::metadata(folder).ok()?.modified().ok()).collect()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::time::SystemTime;
 
 use potluck_proto::id::StripeId;
 
@@ -22,6 +23,26 @@ use crate::store::ShardKey;
 /// Stripes or records that are taken up together.
 const AT_ONCE: usize = 1024;
 
+/// While a folder seems unchanged, one look is skipped for so many of its segments.
+const SEGMENTS_A_SKIP: usize = 1000;
+
+/// Spares a large store most of its looks for vanished segments. Listing 30,000 files takes 30 ms.
+#[derive(Debug, Default)]
+pub(crate) struct Watch {
+    changed: Option<Vec<SystemTime>>,
+    skipped: usize,
+}
+
+impl Watch {
+    /// Whether a look is due. Some file systems do not tell of each change, so only so many looks in a row are skipped.
+    fn is_due(&mut self, segments: usize, changed: Option<Vec<SystemTime>>) -> bool {
+        let is_same = changed.is_some() && self.changed == changed;
+        self.changed = changed;
+        self.skipped = if is_same && self.skipped < segments / SEGMENTS_A_SKIP { self.skipped + 1 } else { 0 };
+        self.skipped == 0
+    }
+}
+
 /// What became of a deleted segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Salvaged {
@@ -34,6 +55,16 @@ pub struct Salvaged {
 }
 
 impl SegmentStore {
+    /// As [`SegmentStore::vanished`], but mostly without a look while the folder has not changed since the last, and
+    /// that found nothing.
+    pub(crate) fn vanished_since(&self, watch: &mut Watch) -> io::Result<Vec<u64>> {
+        let segments = lock(&self.table).segments().len();
+        let is_due = watch.is_due(segments, self.disk.listing_changed());
+        let vanished = if is_due { self.vanished() } else { Ok(Vec::new()) };
+        watch.changed.take_if(|_| !vanished.as_ref().is_ok_and(Vec::is_empty));
+        vanished
+    }
+
     /// The segments that the store counts on, and that its folder no longer has. If the folder itself is gone, their
     /// shards are set aside, and none is returned.
     pub fn vanished(&self) -> io::Result<Vec<u64>> {

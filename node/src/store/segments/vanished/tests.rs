@@ -75,3 +75,14 @@ fn one_unreadable_shard_costs_a_deleted_file_no_other() {
     assert_eq!(store.vanished().unwrap(), [place.segment]);
     assert_eq!((store.salvage(place.segment).lost, store.usage().shards), (1, 8));
 }
+
+#[test]
+fn a_large_folder_is_listed_after_each_change_and_otherwise_seldom() {
+    let at = |seconds| Some(vec![SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds)]);
+    let looks = |segments| {
+        let mut watch = Watch::default();
+        [at(1), at(1), at(1), at(1), at(1), at(2), at(2), None, None].map(|it| u8::from(watch.is_due(segments, it)))
+    };
+    assert_eq!(looks(999), [1; 9]);
+    assert_eq!(looks(2000), [1, 0, 0, 1, 0, 1, 0, 1, 1]);
+}
