@@ -11,7 +11,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-pub use self::odds::Odds;
+pub use self::odds::{HOME_UPLINK, Odds};
 pub(crate) use self::room::for_shards;
 pub use self::room::{Room, free_on, room_for_shards};
 use crate::member::MemberTable;

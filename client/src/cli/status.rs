@@ -169,6 +169,12 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     table.fact("room for files", format!("about {room} on the cluster{by_quota}{limit}"));
     let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
+    let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
+    let rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
+    let reread = reports.odds.scrub_ms.map(|ms| format!("; each disk is reread within {}", days(ms)));
+    if reports.overview.members.len() > 1 {
+        table.fact("they assume", rebuilt + &reread.unwrap_or_default());
+    }
 }
 
 /// What the members give and take, parity included: the own account, then the largest.

@@ -3,6 +3,7 @@
 //! A paused node answers as ever. It only starts no transfer of its own: no repair, no move and no help.
 
 use std::io::Read;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Core;
@@ -27,6 +28,7 @@ impl Core {
     /// Waits until no pause holds.
     pub(crate) async fn resumed(&self) {
         while self.is_paused() {
+            self.overview.pauses.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }

@@ -17,6 +17,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::planner::Room;
 use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::sync::Mutex;
 use potluck_proto::verdict::Overview;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -24,6 +25,7 @@ use tokio::time::Instant;
 use self::arrivals::Arrivals;
 use crate::membership::View;
 use crate::repair::decide::ledger::{Margin, restarted};
+use crate::repair::decide::speed::Speed;
 
 /// The latest results, and the wishes for newer ones.
 #[derive(Default)]
@@ -31,6 +33,9 @@ pub(crate) struct Latest {
     pub counted: watch::Sender<Option<Arc<Counted>>>,
     pub count_wanted: Notify,
     pub arrivals: Arrivals,
+    pub repair_speed: Mutex<Speed>,
+    /// Counts the times that a transfer has waited for the end of a user's pause.
+    pub pauses: AtomicU64,
     /// Deleted segments that are only open files, since the disk has no room for copies.
     pub deleted: AtomicU64,
     gathered: watch::Sender<Option<Arc<Gathered>>>,

@@ -20,6 +20,7 @@ use crate::network::reach;
 use crate::repair::decide::counts::Counts;
 use crate::repair::decide::ledger::Share;
 use crate::repair::decide::scores::Trust;
+use crate::upkeep::scrubbing;
 use crate::vaults::roll::call::basis;
 use crate::vaults::roll::follow;
 
@@ -107,7 +108,7 @@ impl Core {
         let (counted, called) = (self.overview.counted.borrow().clone(), self.rolls.called.borrow().clone());
         let lags = follow::lags(self, &view);
         let uncalled = || wire::RollCall { age_ms: u64::MAX, lags, ..wire::RollCall::default() };
-        let budget = self.config.background_budget;
+        let repair_rate = self.overview.repair_speed.lock().rate(&self.config);
         let repair_bytes = counted.as_ref().map_or(0, |counted| counted.repair_bytes);
         let record = view.table.record(&view.me);
         wire::StatusReply {
@@ -133,7 +134,7 @@ impl Core {
             excess: self.excess(),
             excess_left_ms: match counts.is_stuck {
                 true => u64::MAX,
-                false => self.excess().saturating_mul(1000) / self.config.background_budget,
+                false => self.excess().saturating_mul(1000) / repair_rate,
             },
             repair_queue: self.metrics.repair_queue.get().max(0) as u64,
             repaired_shards: self.metrics.repaired_shards.get(),
@@ -150,12 +151,14 @@ impl Core {
             survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
             up: view.up_on_wire(),
-            repair_left_ms: repair_bytes * 1000 / budget,
+            repair_left_ms: repair_bytes * 1000 / repair_rate,
+            repair_rate,
+            scrub_ms: scrubbing::period(&self.config, stats.bytes).as_millis() as u64,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
-            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, &arrived, budget)),
+            margin: Some(margin_on_wire(counted.as_deref(), usage.shards, &arrived, repair_rate)),
             roll_call: Some(called.map_or_else(uncalled, |called| called.to_wire(&basis(self), lags))),
             vaults: Vec::new(),
             books: None,
@@ -175,9 +178,9 @@ impl Core {
     }
 }
 
-/// The margin of a node that now holds so many `shards`, some of which have just `arrived`. The `budget` is in
+/// The margin of a node that now holds so many `shards`, some of which have just `arrived`. Repair's `rate` is in
 /// bytes/s.
-fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, budget: u64) -> wire::Margin {
+fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, rate: u64) -> wire::Margin {
     let Some(counted @ Counted { margin, view, .. }) = counted else {
         return wire::Margin { age_ms: u64::MAX, partial: true, ..wire::Margin::default() };
     };
@@ -208,7 +211,7 @@ fn margin_on_wire(counted: Option<&Counted>, shards: u64, arrived: &Bound, budge
         awaited: marks(&margin.awaited),
         replaced: marks(&margin.replaced),
         doubtful: margin.doubtful,
-        repairing_ms: (margin.repairing_bytes * 1000).div_ceil(budget),
+        repairing_ms: (margin.repairing_bytes * 1000).div_ceil(rate),
     }
 }
 

@@ -18,3 +18,4 @@ pub mod refusals;
 pub mod rota;
 pub mod scores;
 pub mod situation;
+pub(crate) mod speed;

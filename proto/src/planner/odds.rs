@@ -3,8 +3,13 @@
 use serde::Serialize;
 
 use super::{Planner, losses_survived};
+use crate::member::MemberTable;
 use crate::scheme::stripes_of_file;
 use crate::stripe::Scheme;
+use crate::wire::StatusReply;
+
+/// Bytes per second that a home's line is taken to send, until a rate is measured: 20 Mbit/s.
+pub const HOME_UPLINK: u64 = 2_500_000;
 
 /// Among more machines than this, stripes share hardly any.
 pub(super) const TOLD_APART: usize = 200;
@@ -12,8 +17,11 @@ pub(super) const TOLD_APART: usize = 200;
 /// Machines that are lost in a year, for each one: 2 % a month.
 const LOSSES_A_YEAR: f64 = 0.2424;
 
-/// Years from a loss until its shards are rebuilt: three days of waiting, and one of work.
-const REPAIR_YEARS: f64 = 4.0 / 365.25;
+const DAY_MS: u64 = 86_400_000;
+const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
+
+/// Repair waits so long for a lost machine. Its work is then taken to last at least a day.
+const WAIT_MS: u64 = 3 * DAY_MS;
 
 /// The size of the file whose readability is given, and of the vault whose loss is.
 const FILE: u64 = 1 << 30;
@@ -27,6 +35,11 @@ pub struct Odds {
     pub readable: f64,
     /// The chance that a vault loses any data within a year, if 2 % of the machines are lost and replaced each month.
     pub yearly_loss: f64,
+    /// The milliseconds that this assumes from the loss of a machine until its shards are rebuilt.
+    pub rebuild_ms: u64,
+    /// The most milliseconds that a machine takes to read all its shards once, if any has said so. Damage on a disk can
+    /// stay unnoticed for that long.
+    pub scrub_ms: Option<u64>,
 }
 
 /// How the stripes lie on full disks.
@@ -39,17 +52,44 @@ struct Layout {
 }
 
 impl Planner {
-    /// The prospects of data with this scheme on these machines.
+    /// The prospects of data with this scheme on these machines, while they hold so little that a day rebuilds it.
     #[must_use]
     pub fn odds(&self, scheme: Scheme) -> Odds {
-        let Some(scheme) = self.fitted(scheme) else { return Odds { readable: 0.0, yearly_loss: 1.0 } };
+        self.odds_after(scheme, DAY_MS)
+    }
+
+    /// The prospects in a cluster, by what its fullest member holds and how fast its members repair.
+    #[must_use]
+    pub fn odds_in<'a>(table: &MemberTable, replies: impl Iterator<Item = &'a StatusReply>, scheme: Scheme) -> Odds {
+        let (planner, replies) = (Self::of(table), Vec::from_iter(replies));
+        let stored = table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
+        let work_ms = planner.work_ms(scheme, stored.unwrap_or(0), replies.iter().map(|status| status.repair_rate));
+        let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
+        Odds { scrub_ms, ..planner.odds_after(scheme, work_ms) }
+    }
+
+    /// The milliseconds in which the other machines rebuild so many `stored` bytes. Each reads k shards and places one,
+    /// at the median of the `rates` that are known.
+    pub(super) fn work_ms(&self, scheme: Scheme, stored: u64, rates: impl Iterator<Item = u64>) -> u64 {
+        let mut rates = Vec::from_iter(rates.filter(|rate| *rate > 0));
+        rates.sort_unstable();
+        let rate = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(HOME_UPLINK);
+        let others = self.machines.len().saturating_sub(1).max(1);
+        ((stored as f64 * (scheme.k() + 1) as f64 * 1e3 / (others as f64 * rate as f64)) as u64).max(DAY_MS)
+    }
+
+    pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64) -> Odds {
+        let rebuild_ms = WAIT_MS.saturating_add(work_ms);
+        let lost = Odds { readable: 0.0, yearly_loss: 1.0, rebuild_ms, scrub_ms: None };
+        let Some(scheme) = self.fitted(scheme) else { return lost };
+        let meanwhile = f64::min(LOSSES_A_YEAR * rebuild_ms as f64 / YEAR_MS, 1.0);
         // One of the holders is lost, and m others follow before the repair.
         let rate = |holders: usize| {
-            let follow = choose(holders - 1, scheme.m()) * (LOSSES_A_YEAR * REPAIR_YEARS).powi(scheme.m() as i32);
+            let follow = choose(holders - 1, scheme.m()) * meanwhile.powi(scheme.m() as i32);
             holders as f64 * LOSSES_A_YEAR * follow
         };
         let rate = rate(self.machines.len()).min(rate(scheme.n()) * stripes_of_file(VAULT) as f64);
-        Odds { readable: self.readability(scheme, stripes_of_file(FILE)), yearly_loss: -(-rate).exp_m1() }
+        Odds { readable: self.readability(scheme, stripes_of_file(FILE)), yearly_loss: -(-rate).exp_m1(), ..lost }
     }
 
     /// A scheme without the shards that have no machine; `None` if fewer than k have one.

@@ -90,6 +90,19 @@ fn the_odds_of_equal_machines_have_their_closed_values() {
 }
 
 #[test]
+fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
+    let (club, scheme) = (Planner::of_equals(4, 0.8), of("2+2"));
+    let found = |stored, rates: &[u64]| {
+        let odds = club.odds_after(scheme, club.work_ms(scheme, stored, rates.iter().copied()));
+        (odds.rebuild_ms / 86_400_000, (1e-3 / odds.yearly_loss).round())
+    };
+    assert_eq!(found(1 << 30, &[]), (4, 49.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 0]), (21, 2.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (5, 28.0));
+    assert!(club.odds_after(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter())).yearly_loss > 0.9);
+}
+
+#[test]
 fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
     let schemes = [8, 6, 5, 4, 3].map(|up| narrowed(of("3+5"), up).to_string());
     assert_eq!(schemes, ["3+5", "3+5", "3+4", "3+2", "3+2"]);

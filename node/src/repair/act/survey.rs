@@ -8,6 +8,7 @@ mod recount;
 mod shedding;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -20,11 +21,13 @@ use super::{challenge, departure, notify, poll, rebuild};
 use crate::core::Core;
 use crate::monitoring::metrics::label::Loop;
 use crate::repair::decide::agenda::{BATCH, Cause};
+use crate::repair::decide::budget::repair_cost;
 use crate::repair::decide::census::{NodesByStripe, live_indices};
 use crate::repair::decide::counts::Counts;
 use crate::repair::decide::ledger::{Ledger, Outcome};
 use crate::repair::decide::moves::Assessed;
 pub use crate::repair::decide::moves::STEADY_AFTER;
+use crate::repair::decide::plan::Step;
 use crate::repair::decide::situation::Situation;
 
 /// One step repairs as much as the background budget allows in this time.
@@ -235,6 +238,7 @@ impl<'a> Survey<'a> {
         let core = self.core;
         let stripes = self.ledger.queue.take(core.config.background_budget * REPAIR_STEP.as_secs());
         if !stripes.is_empty() {
+            let (began, pauses, mut bytes) = (Instant::now(), core.overview.pauses.load(Ordering::Relaxed), 0);
             let (found, mut moved) = (self.look(&stripes, Cause::Repair).await, NodesByStripe::new());
             self.ledger.moves(&core.situation(), &found, Cause::Repair, false);
             for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
@@ -244,11 +248,18 @@ impl<'a> Survey<'a> {
                 if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
                     core.metrics.repair_seconds.observe(took.as_secs_f64());
                 }
+                let plan = found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
+                let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, Step::Rebuild { .. })));
+                bytes += rebuilds.map_or(0, |(_, plan)| repair_cost(&found.stripes[&stripe], plan.steps.len()));
                 self.ledger.repaired(&core.situation(), stripe, outcome, !changed.is_empty());
                 moved.insert(stripe, changed);
             }
             core.metrics.repair_queue.set(self.ledger.backlog() as i64);
             notify::moved(core, &mut self.ledger, &found, moved).await;
+            // A failure or a user's pause says nothing about the lines.
+            if bytes > 0 && core.overview.pauses.load(Ordering::Relaxed) == pauses {
+                core.overview.repair_speed.lock().add(bytes, began.elapsed());
+            }
         }
         self.repaired = Instant::now();
     }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use super::census::Census;
+
 /// For this long after serving a client, a node expects more requests.
 const CLIENT_NEAR: Duration = Duration::from_secs(1);
 
@@ -44,6 +46,11 @@ const SHARD_LEAST: usize = 64 << 10;
 #[must_use]
 pub fn shard_cost(bytes: usize) -> usize {
     bytes.max(SHARD_LEAST)
+}
+
+/// The budget cost of repairing a stripe: k shards fetched, and one placed for each of so many `steps`.
+pub(crate) fn repair_cost(census: &Census, steps: usize) -> u64 {
+    (shard_cost(census.len as usize) * (census.scheme.k() + steps)) as u64
 }
 
 /// How many of `bytes` to move in one piece.

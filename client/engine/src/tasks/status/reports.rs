@@ -54,7 +54,8 @@ impl Reports {
         let overview = Overview::of(table, replies(&nodes), narrowest);
         let few_zones = ring.has_few_zones(scheme);
         let heard: BTreeMap<_, _> = replies(&nodes).collect();
-        let (room, odds) = (Room::of(table, scheme, |node| heard.get(node).copied()), Planner::of(table).odds(scheme));
+        let room = Room::of(table, scheme, |node| heard.get(node).copied());
+        let odds = Planner::odds_in(table, heard.values().copied(), scheme);
         let books = heard.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
         let shares = Shares::of(table, &Disks::of(table, Planner::of(table).scheme()), books);
         // Only the founder's certificate has no limit. Another node has the key if it was restored there.
@@ -82,9 +83,10 @@ impl Reports {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
         let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
-        let older = Planner::of(&view.table).odds(session.weakest_known());
+        let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), session.weakest_known());
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
+        reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(older.rebuild_ms);
         Ok(reports)
     }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::Ledger;
 use crate::repair::decide::agenda::Cause;
-use crate::repair::decide::budget::shard_cost;
+use crate::repair::decide::budget::repair_cost;
 use crate::repair::decide::census::{Answers, Census, Claim, has, shards};
 use crate::repair::decide::grace::{self, Seen, Urgency};
 use crate::repair::decide::locations::Judgement;
@@ -134,9 +134,8 @@ struct Case<'a> {
 }
 
 impl Case<'_> {
-    /// Bytes of the budget that the repair takes: k shards fetched, and one placed for each step.
     fn cost(&self) -> u64 {
-        (shard_cost(self.census.len as usize) * (self.census.scheme.k() + self.plan.steps.len())) as u64
+        repair_cost(self.census, self.plan.steps.len())
     }
 }
 
