@@ -13,7 +13,7 @@ use clap::Args;
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
-use potluck_proto::planner::Planner;
+use potluck_proto::planner::{HOME_UPLINK, Planner};
 use potluck_proto::scheme::stripes_of_file;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError};
@@ -84,9 +84,9 @@ pub(crate) struct Simulate {
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     file: ByteSize,
     /// Bytes that each node holds
-    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, default_value = "100GB")]
+    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space, default_value = "2TB")]
     stored: ByteSize,
-    /// Bytes a second that each node may move for repair. Default: a node's background_budget
+    /// Bytes a second that each node may move for repair. Default: 2.5MB, a home's line of 20 Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = ByteSize::speed)]
     budget: Option<ByteSize>,
     /// How long a node may be away before its data is rebuilt elsewhere. Default: a node's repair_lazy_after
@@ -178,7 +178,7 @@ impl Simulate {
             churn,
             spoils_after: lasts(self.monthly_silent_loss),
             stored: self.stored.0,
-            budget: self.budget.or(defaults.background_budget).map_or(0, |budget| budget.0),
+            budget: self.budget.map_or(HOME_UPLINK, |budget| budget.0),
             repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
             lost_after: span(None, defaults.lost_after),
             steady_after: potluck_node::repair::act::survey::STEADY_AFTER,
@@ -190,7 +190,7 @@ impl Simulate {
 
 pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyhow::Result<ExitCode> {
     let model = simulate.model()?;
-    let (scheme, time, nodes) = (model.scheme, model.time, model.nodes);
+    let Model { scheme, time, nodes, stored, budget, .. } = model;
     let meter = Meter::things(context.screen, "letting time pass", 0);
     // Run on another thread, so that Ctrl-C still works.
     let simulated = tokio::task::spawn_blocking(move || {
@@ -211,6 +211,8 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
             "scheme": scheme.to_string(),
             "nodes": nodes,
             "seconds": time.as_secs(),
+            "stored_bytes": stored,
+            "budget_bytes": budget,
             "seed": simulate.seed,
             "away": report.away,
             "deaths": report.deaths,
@@ -240,8 +242,11 @@ pub(crate) async fn simulate(context: &Context<'_>, simulate: Simulate) -> anyho
         return Ok(ExitCode::Success);
     }
     screen.remark(format!(
-        "{} of {nodes} nodes, each up {:.0} % of the time; {} gone for good. {scheme} stores {:.2} x.\n",
+        "{} of {nodes} nodes with {} and {} Mbit/s for repair, each up {:.0} % of the time; {} gone for good. \
+         {scheme} stores {:.2} x.\n",
         human::span(time),
+        ByteSize(stored),
+        budget as f64 / 125_000.0,
         (1.0 - report.away) * 100.0,
         human::count(report.deaths, "node"),
         overhead(scheme),
