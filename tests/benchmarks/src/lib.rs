@@ -21,6 +21,7 @@ mod repair;
 mod ring;
 mod small;
 mod stages;
+mod start;
 pub mod store;
 pub mod transport;
 mod wan;
@@ -44,6 +45,7 @@ const BENCHES: &[Bench] = &[
     ("wan", wan::run),
     ("homes", homes::run),
     ("family", family::run),
+    ("start", start::run),
     ("members", members::run),
     ("transport", transport::run),
     ("epochs", epochs::run),

@@ -27,6 +27,7 @@ pub(super) struct Head {
     /// The file and the offset at which it is, and when it will have done all that was asked of it.
     state: Mutex<(Arc<str>, u64, Instant)>,
     pub(super) seeks: AtomicU64,
+    busy_us: AtomicU64,
     /// Milliseconds until the latest access ends, for the node's executor.
     pub(super) owed_ms: Arc<AtomicU64>,
 }
@@ -34,7 +35,7 @@ pub(super) struct Head {
 impl Head {
     pub(super) fn new() -> Arc<Self> {
         let state = Mutex::new(("".into(), 0, Instant::now()));
-        Arc::new(Self { state, seeks: AtomicU64::new(0), owed_ms: Arc::default() })
+        Arc::new(Self { state, seeks: AtomicU64::new(0), busy_us: AtomicU64::new(0), owed_ms: Arc::default() })
     }
 
     fn pass(&self, name: &Arc<str>, range: Range<u64>) {
@@ -42,8 +43,14 @@ impl Head {
         let seeks = state.0 != *name || !(state.1..state.1 + TRACK).contains(&range.start);
         let reading = Duration::from_secs_f64((range.end - range.start) as f64 / BYTES_PER_SECOND);
         *state = (name.clone(), range.end, state.2.max(now) + SEEK * seeks.into() + reading);
+        self.busy_us.fetch_add((SEEK * seeks.into() + reading).as_micros() as u64, Ordering::Relaxed);
         self.seeks.fetch_add(seeks.into(), Ordering::Relaxed);
         self.owed_ms.store((state.2 - now).as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// The time that all accesses so far have taken.
+    pub(super) fn busy(&self) -> Duration {
+        Duration::from_micros(self.busy_us.load(Ordering::Relaxed))
     }
 
     /// Forgets the work of a node's start.
