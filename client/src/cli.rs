@@ -12,6 +12,8 @@ mod failure;
 mod files;
 mod help;
 mod hosted;
+#[cfg(feature = "embedded")]
+mod machine;
 #[cfg_attr(not(unix), path = "cli/no_mount.rs")]
 mod mount;
 mod open;
@@ -21,6 +23,7 @@ mod profile;
 mod serve;
 #[cfg(feature = "embedded")]
 mod setup;
+mod sheet;
 mod status;
 mod terminal;
 mod upkeep;
@@ -99,7 +102,7 @@ enum Command {
     /// Free the space that no file or snapshot needs any more
     Prune(upkeep::prune::Prune),
     /// List snapshots that were forgotten, or bring them back
-    Undelete(upkeep::undelete::Undelete),
+    Undelete(backups::undelete::Undelete),
     /// Run a profile: back up, forget old snapshots, prune, check
     Run(profile::Run),
     /// Run a profile every day
@@ -384,7 +387,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Find(args) => backups::find::find(&context()?, args).await,
             Command::Forget(args) => backups::snapshots::forget(&context()?, args).await,
             Command::Prune(args) => upkeep::prune::prune(&context()?, args).await,
-            Command::Undelete(args) => upkeep::undelete::undelete(&context()?, args).await,
+            Command::Undelete(args) => backups::undelete::undelete(&context()?, args).await,
             Command::Tag(args) => backups::snapshots::tag(&brief()?, args).await,
             Command::Diff(args) => backups::snapshots::diff(&context()?, args).await,
             Command::Check(args) => upkeep::check::check(&context()?, args).await,

@@ -8,3 +8,4 @@ pub(crate) mod restore;
 pub(crate) mod selection;
 pub(crate) mod snapshots;
 pub(crate) mod typed;
+pub(crate) mod undelete;

@@ -5,4 +5,5 @@ pub(crate) mod get;
 pub(crate) mod input;
 pub(crate) mod list;
 pub(crate) mod put;
+pub(crate) mod restored;
 pub(crate) mod target;

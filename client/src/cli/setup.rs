@@ -3,7 +3,6 @@
 mod door;
 mod invite;
 mod leave;
-mod notices;
 mod questions;
 mod service;
 
@@ -23,17 +22,17 @@ use zeroize::Zeroizing;
 
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
-use self::notices::{host, node_command};
 pub(super) use self::service::Service;
 use super::context::Context;
 use super::failure::{NoKey, NoPassphrase, Usage};
+use super::machine::{host, node_command};
 use super::open;
 use super::options::Options;
 use super::profile::{Run, run_profile};
+use super::sheet::{self, NewSheet};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
-use super::vault::sheet::{self, NewSheet};
 use crate::ExitCode;
 use crate::dates::time_of_day;
 use crate::human::{self, short};
@@ -341,11 +340,6 @@ impl Setup {
         name.push(".cluster");
         Some(name.into())
     }
-}
-
-/// See [`join::use_one_key`].
-pub(super) async fn use_one_key(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<()> {
-    Ok(join::use_one_key(host(context), vault).await?)
 }
 
 /// Whether an earlier run has written this sheet there.

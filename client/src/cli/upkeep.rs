@@ -3,4 +3,3 @@
 pub(crate) mod check;
 pub(crate) mod prune;
 pub(crate) mod recode;
-pub(crate) mod undelete;

@@ -6,7 +6,6 @@ mod holds;
 pub(super) mod lock;
 mod moving;
 mod recover;
-pub(crate) mod sheet;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -23,10 +22,10 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::holds::Holds;
-use self::sheet::NewSheet;
 use super::context::Context;
 use super::failure::{NoKey, Usage};
 use super::options::Options;
+use super::sheet::{self, NewSheet};
 use super::terminal::passphrase;
 use super::terminal::prompt::{self, agree};
 use super::terminal::screen::Screen;

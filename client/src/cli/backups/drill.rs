@@ -9,11 +9,11 @@ use potluck_proto::human::ByteSize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::restore::explain;
 use crate::cli::context::Context;
+use crate::cli::files::restored::explain;
 use crate::cli::options::Options;
+use crate::cli::sheet::Paper;
 use crate::cli::terminal::console::{Console, Job};
-use crate::cli::vault::sheet::Paper;
 use crate::cluster::address::NodeAddress;
 use crate::session::Home;
 use crate::session::home::DEFAULT_VAULT;

@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use clap::Args;
 
+use super::restored::{asides, conclude, explain};
 use super::target::{self, Source};
 use crate::archive::{Restore, RestoreOptions, size_of};
-use crate::cli::backups::restore::{asides, conclude, explain};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::{Options, Which};

@@ -7,9 +7,9 @@ use clap::Args;
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
-use super::notices::host;
 use crate::ExitCode;
 use crate::cli::context::Context;
+use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;

@@ -7,10 +7,10 @@ use std::process::Stdio;
 use clap::Args;
 use serde_json::json;
 
-use super::notices::host;
 use super::passphrase_if_any;
 use crate::cli::context::Context;
 use crate::cli::failure::Interrupted;
+use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;

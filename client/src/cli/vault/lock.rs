@@ -7,9 +7,9 @@ use potluck_proto::human::Span;
 use serde_json::json;
 
 use super::protection;
-use super::sheet::ask_for_paper;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
+use crate::cli::sheet::ask_for_paper;
 use crate::session::Session;
 use crate::tasks::status::Guarded;
 use crate::tasks::waiting;
@@ -62,7 +62,7 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
     #[cfg(feature = "embedded")]
-    crate::cli::setup::use_one_key(context, session.folder()).await?;
+    crate::machine::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
     tell(context, &session)?;
     screen.remark(
         "Copies of this machine's old key file still have the words. A founder also runs 'potluck node lock-key'.",

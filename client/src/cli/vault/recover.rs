@@ -7,15 +7,15 @@ use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
 
-use super::sheet::Paper;
 use super::{Keeping, named_folder, new_folder, protection, show_found};
+use crate::cli::backups::undelete::tell_undone;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::mount::staged;
 use crate::cli::options::Options;
+use crate::cli::sheet::Paper;
 use crate::cli::terminal::words::read_words;
 use crate::cli::terminal::{passphrase, prompt};
-use crate::cli::upkeep::undelete::tell_undone;
 use crate::cluster::address::NodeAddress;
 use crate::cluster::join::JoinError;
 use crate::session::{Session, SessionError, State};

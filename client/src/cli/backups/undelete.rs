@@ -4,7 +4,7 @@ use clap::Args;
 use owo_colors::Style;
 use serde_json::json;
 
-use crate::cli::backups::snapshots::row;
+use super::snapshots::row;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;

@@ -1,4 +1,4 @@
-//! Turns the notices of a join or a leave into words.
+//! This machine as the commands see it. Turns the notices of a join, a lock or a leave into words.
 
 use std::path::Path;
 
