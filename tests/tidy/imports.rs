@@ -66,8 +66,13 @@ pub(crate) fn named<'a>(text: &'a Text<'_>) -> Vec<Name<'a>> {
     found
 }
 
+/// Whether a file has a function of this name, other than a method.
+fn has_function(text: &Text<'_>, name: &str) -> bool {
+    text.code.lines().any(|line| !line.starts_with(' ') && line.contains(&format!("fn {name}(")))
+}
+
 /// The files of all crates by their module, each with the paths that it names.
-struct Modules<'a>(BTreeMap<Name<'a>, (&'a str, Vec<Name<'a>>)>);
+struct Modules<'a>(BTreeMap<Name<'a>, (&'a Text<'a>, Vec<Name<'a>>)>);
 
 impl<'a> Modules<'a> {
     /// The module whose file defines `name`.
@@ -78,41 +83,61 @@ impl<'a> Modules<'a> {
             let mut named = self.0.get(module).into_iter().flat_map(|(_, named)| named);
             let elsewhere = |other: &[&'a str]| other.len() <= depth(other) + 1 && other[..depth(other)] != *module;
             match named.find(|other| other.last() == item.first() && elsewhere(other)) {
-                Some(origin) => name = origin,
-                None => break,
+                Some(origin) if !item.first().is_some_and(|item| has_function(self.0[module].0, item)) => name = origin,
+                _ => break,
             }
         }
         &name[..depth(name)]
     }
 
-    /// The files that each file imports, without the modules above and below it.
-    fn imports(&self) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
-        let files = self.0.iter().map(|(own, (path, named))| {
-            let modules = named.iter().map(|name| self.defining(name));
-            let others = modules.filter(|other| !other.starts_with(own) && !own.starts_with(other));
-            (*path, others.map(|other| self.0[other].0).collect())
-        });
-        files.collect()
+    /// Each module with one that it imports, without the modules above and below it.
+    fn imports(&self) -> impl Iterator<Item = (&[&'a str], &[&'a str])> {
+        let all = self.0.iter().flat_map(|(own, (_, named))| named.iter().map(|name| (&own[..], self.defining(name))));
+        all.filter(|(own, other)| !other.starts_with(own) && !own.starts_with(other))
     }
+}
+
+fn modules<'a>(files: &'a [Text<'a>]) -> Modules<'a> {
+    let source = files.iter().filter(|text| !text.is_test() && !text.path.ends_with("/released.rs"));
+    Modules(source.filter_map(|text| Some((module(text.path)?, (text, named(text))))).collect())
 }
 
 /// Each group of files that import each other in a circle, as its imports: `a.rs -> b.rs`.
 pub(crate) fn circles(files: &[Text<'_>]) -> BTreeSet<Vec<String>> {
-    let source = files.iter().filter(|text| !text.is_test() && !text.path.ends_with("/released.rs"));
-    let modules = Modules(source.filter_map(|text| Some((module(text.path)?, (text.path, named(text))))).collect());
-    let imports = modules.imports();
+    let modules = modules(files);
+    circles_in(modules.imports().map(|(own, other)| (modules.0[own].0.path.into(), modules.0[other].0.path.into())))
+}
+
+/// The same for the modules of one folder, each with all that is below it. The circles are listed by that folder.
+pub(crate) fn folder_circles(files: &[Text<'_>]) -> BTreeMap<String, BTreeSet<Vec<String>>> {
+    let (modules, mut folders) = (modules(files), BTreeMap::<String, Vec<_>>::new());
+    for (own, other) in modules.imports() {
+        let shared = own.iter().zip(other).take_while(|(one, other)| one == other).count();
+        let folder = [&[own[0], "src"], &own[1..shared]].concat().join("/");
+        folders.entry(folder).or_default().push((own[shared].into(), other[shared].into()));
+    }
+    let circles = folders.into_iter().map(|(folder, imports)| (folder, circles_in(imports.into_iter())));
+    circles.filter(|(_, circles)| !circles.is_empty()).collect()
+}
+
+fn circles_in(all: impl Iterator<Item = (String, String)>) -> BTreeSet<Vec<String>> {
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+    for (from, to) in all {
+        imports.entry(to.clone()).or_default();
+        imports.entry(from).or_default().insert(to);
+    }
     let reach = |start| {
         let (mut seen, mut open) = (BTreeSet::new(), vec![start]);
-        while let Some(file) = open.pop() {
-            open.extend(imports[file].iter().filter(|other| seen.insert(**other)));
+        while let Some(from) = open.pop() {
+            open.extend(imports[from].iter().filter(|other| seen.insert(*other)));
         }
         seen
     };
-    let reached: BTreeMap<_, _> = imports.keys().map(|file| (*file, reach(*file))).collect();
-    let circles = reached.iter().map(|(file, others)| {
-        let group: BTreeSet<_> = others.iter().copied().filter(|other| reached[other].contains(file)).collect();
-        let within = |from: &'_ str| imports[from].intersection(&group).map(|to| format!("{from} -> {to}")).collect();
-        group.iter().copied().flat_map::<Vec<_>, _>(within).collect::<Vec<_>>()
+    let reached: BTreeMap<&String, BTreeSet<&String>> = imports.keys().map(|from| (from, reach(from))).collect();
+    let circles = reached.iter().map(|(start, others)| {
+        let group: BTreeSet<_> = others.iter().copied().filter(|other| reached[other].contains(start)).collect();
+        let pairs = group.iter().flat_map(|from| imports[*from].iter().map(move |to| (from, to)));
+        pairs.filter(|(_, to)| group.contains(to)).map(|(from, to)| format!("{from} -> {to}")).collect::<Vec<_>>()
     });
     circles.filter(|circle| !circle.is_empty()).collect()
 }

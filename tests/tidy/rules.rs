@@ -34,6 +34,17 @@ const NODE_ACTORS: [&str; 14] = [
     "trash", "losses",
 ];
 
+/// The folders whose modules import each other in a circle, if each counts with all that is below it. This list only
+/// shrinks.
+const TANGLED: [&str; 6] = [
+    "client/engine/src/session",
+    "client/engine/src/vault",
+    "client/src",
+    "node/src",
+    "node/src/network",
+    "proto/src/transport",
+];
+
 /// The methods of a session or a writer that only a task may call, since it has their guards.
 const GUARDED_CALLS: [&str; 13] = [
     "forget",
@@ -344,7 +355,12 @@ fn the_tree_is_tidy() {
     assert_eq!(empty_places(&paths), [""; 0], "rules name places that have no file");
     assert_eq!(wide_folders(&paths), BTreeSet::new(), "folders are too wide");
     let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
-    let circles = imports::circles(&found.iter().map(|(path, text)| Text::new(path, text)).collect::<Vec<_>>());
+    let texts: Vec<Text<'_>> = found.iter().map(|(path, text)| Text::new(path, text)).collect();
+    let (circles, mut tangled) = (imports::circles(&texts), imports::folder_circles(&texts));
+    for folder in TANGLED {
+        assert!(tangled.remove(folder).is_some(), "{folder} has no circle any more: take it off the list");
+    }
+    assert!(tangled.is_empty(), "folders import each other in circles: {tangled:#?}");
     assert!(broken.is_empty() && circles.is_empty(), "{broken:#?}\nfiles import each other in circles: {circles:#?}");
 }
 
@@ -415,4 +431,18 @@ fn a_circle_is_found_also_behind_a_re_export() {
     assert_eq!(Vec::from_iter(circles("fn f() { crate::a::b::g() }")), [circle]);
     assert_eq!(Vec::from_iter(circles("use super::B;")), [circle]);
     assert!(circles("use super::A;").is_empty());
+}
+
+#[test]
+fn a_circle_is_found_also_between_folders() {
+    let tangled = |last| {
+        imports::folder_circles(&[
+            Text::new("client/src/cli/a.rs", ""),
+            Text::new("client/src/cli/a/inner.rs", "use crate::cli::b::B;"),
+            Text::new("client/src/cli/b.rs", "pub struct B;"),
+            Text::new("client/src/cli/b/inner.rs", last),
+        ])
+    };
+    assert_eq!(Vec::from_iter(&tangled("use crate::cli::a::A;")["client/src/cli"]), [&["a -> b", "b -> a"]]);
+    assert!(tangled("use super::B;").is_empty());
 }
