@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod backup;
+mod checkpoint;
 mod dashboards;
 mod hostile;
 mod monitoring;

@@ -20,6 +20,7 @@ mod routers;
 mod short;
 mod sleep;
 mod theft;
+mod time_left;
 mod transport;
 mod vault;
 mod waiting;
