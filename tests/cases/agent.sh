@@ -203,6 +203,19 @@ case_the_agent_becomes_an_upgraded_program() {
     has 2
 }
 
+case_an_agent_that_renews_itself_can_be_stopped() {
+    install -D "$(command -v potluck)" bin/potluck
+    by=bin/potluck founds
+    agent=$(pid)
+    # Like a large program on a busy machine, this one takes a while to start.
+    printf '#!/bin/sh\ntouch "%s/renewing"\nsleep 2\nexec %s "$@"\n' "$here" "$(command -v potluck)" |
+        install /dev/stdin bin/new
+    mv bin/new bin/potluck
+    eventually test -e renewing
+    potluck agent stop
+    eventually test ! -e "/proc/$agent/exe"
+}
+
 case_a_node_tells_of_a_silent_vault_and_a_name_stays_text() {
     listen
     potluck node init --data node1 --listen "$loopback:4811" --http off --zone 'Bcc: x@y <b>é&a=1' --capacity 1GB

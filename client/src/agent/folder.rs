@@ -17,9 +17,13 @@ pub(crate) const LOG: &str = "log";
 const LOCK: &str = "lock";
 const PAUSE: &str = "pause";
 const CODE: &str = "code";
+const RENEWING: &str = "renewing";
 
 /// How long the code in a page's address is good, in milliseconds.
 const CODE_MS: u64 = 300_000;
+
+/// How long an agent that renews itself may be without the lock, in milliseconds.
+const RENEWAL_MS: u64 = 15_000;
 
 /// The folder `.agent` beside a user's vaults.
 #[derive(Clone)]
@@ -83,7 +87,9 @@ impl AgentFolder {
                 Ok(()) => {
                     // The same length each time needs no new room on a full disk.
                     let text = format!("{:64}", serde_json::to_string(&Running { pid: std::process::id(), port })?);
-                    return file.write_all(text.as_bytes()).map(|()| Some(file));
+                    file.write_all(text.as_bytes())?;
+                    self.end_renewal();
+                    return Ok(Some(file));
                 }
                 Err(TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_millis(50)).await,
                 Err(TryLockError::Error(error)) => return Err(error),
@@ -102,9 +108,27 @@ impl AgentFolder {
         is_held.then(|| self.read(LOCK))?
     }
 
+    /// Says that the agent is about to let go of the lock, and will take it again as a new process.
+    pub(super) fn begin_renewal(&self) -> io::Result<()> {
+        self.write(RENEWING, &now_ms())
+    }
+
+    pub(super) fn end_renewal(&self) {
+        // A file that stays expires.
+        let _ = fs::remove_file(self.path(RENEWING));
+    }
+
+    /// Whether no agent runs, and none is about to come back from a renewal.
+    pub(crate) fn is_vacant(&self) -> bool {
+        let is_renewing =
+            || self.read::<u64>(RENEWING).is_some_and(|since_ms| now_ms().abs_diff(since_ms) < RENEWAL_MS);
+        // A renewal may begin or end between two of these looks.
+        self.running().is_none() && !is_renewing() && self.running().is_none()
+    }
+
     /// Whether an agent was started here, and does not run.
     pub(crate) fn has_died(&self) -> bool {
-        (self.path(LOCK).exists() || self.path(LOG).exists()) && self.running().is_none()
+        (self.path(LOCK).exists() || self.path(LOG).exists()) && self.is_vacant()
     }
 
     pub(crate) fn paused_until_ms(&self) -> u64 {

@@ -22,6 +22,9 @@ use crate::session::{Home, VaultFolder};
 const TICK: Duration = Duration::from_secs(2);
 const BUSY_TICK: Duration = Duration::from_millis(400);
 
+/// How long the agent listens for a request to stop before it renews itself.
+const LAST_CALL: Duration = Duration::from_millis(1);
+
 /// How often the line and the battery are asked while work is due.
 const SENSE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -66,17 +69,28 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
             return Ok(true);
         }
         if may_renew && !serves && (page.was_used() || is_outdated) {
-            // Only a new process gives all memory back, and it is also the new version.
-            let error = crate::os::become_process(
-                std::process::Command::new(program).args(["agent", "--home"]).arg(home.path()),
-            );
-            tracing::debug!(%error, "the agent cannot renew itself now");
+            // The new process would not know of a request to stop that came during this tick.
+            if tokio::time::timeout(LAST_CALL, &mut stop).await.is_ok() {
+                return Ok(true);
+            }
+            renew(&folder, &home, program);
         }
         tokio::select! {
             () = &mut stop, if !is_ending => is_ending = true,
             () = tokio::time::sleep(if is_busy { BUSY_TICK } else { TICK }) => {}
         }
     }
+}
+
+/// Becomes a new process. Only that gives all memory back, and it is also the new version. Returns if that fails.
+fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
+    if let Err(error) = folder.begin_renewal() {
+        tracing::debug!(%error, "commands may miss the agent while it renews itself");
+    }
+    let mut agent = std::process::Command::new(program);
+    let error = crate::os::become_process(agent.args(["agent", "--home"]).arg(home.path()));
+    folder.end_renewal();
+    tracing::debug!(%error, "the agent cannot renew itself now");
 }
 
 /// Looks after one vault.

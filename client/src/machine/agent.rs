@@ -70,7 +70,8 @@ impl OwnAgent {
 
     /// Starts it unless it runs, and waits for it. Also returns why its service could not be used.
     pub(crate) fn start(&self, program: &Path) -> Result<(Running, Option<MachineError>), MachineError> {
-        if let Some(running) = self.folder.running() {
+        let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_vacant().then_some(None));
+        if let Some(running) = patiently(FOR_AGENT, settled).flatten() {
             return Ok((running, None));
         }
         let served = self.login.start();
@@ -101,11 +102,18 @@ impl OwnAgent {
     }
 
     pub(crate) fn stop(&self) -> Result<(), MachineError> {
-        if let Some(Running { pid, .. }) = self.folder.running() {
-            Termination::ask(pid).map_err(step("cannot stop the agent"))?;
+        let mut asked = Ok(());
+        // It asks at every look, as an agent that renews itself forgets the request.
+        let stopped = patiently(FOR_AGENT, || {
+            if let Some(Running { pid, .. }) = self.folder.running() {
+                asked = Termination::ask(pid);
+            }
+            self.folder.is_vacant().then_some(())
+        });
+        if stopped.is_none() {
+            asked.map_err(step("cannot stop the agent"))?;
         }
-        patiently(FOR_AGENT, || self.folder.running().is_none().then_some(()))
-            .ok_or(MachineError::Process("the agent does not stop".into()))
+        stopped.ok_or(MachineError::Process("the agent does not stop".into()))
     }
 }
 
