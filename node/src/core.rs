@@ -34,6 +34,7 @@ pub(crate) use self::record::is_lost;
 use crate::WallClock;
 use crate::config::Config;
 use crate::identity::{Identity, TABLE};
+use crate::inventory::Inventory;
 use crate::membership::Membership;
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimHandle;
@@ -46,6 +47,7 @@ use crate::network::mapping::Mapping;
 use crate::repair::decide::budget::{background_cost, seek_pause};
 use crate::repair::decide::counts::Counts;
 use crate::repair::decide::failed_audits::FailedAudits;
+use crate::repair::decide::progress::Repair;
 use crate::repair::decide::refusals::Refusals;
 use crate::repair::decide::scores::Scores;
 use crate::repair::decide::situation::Situation;
@@ -56,7 +58,6 @@ use crate::vaults::endings::Endings;
 use crate::vaults::heads::Heads;
 use crate::vaults::parcels::Parcels;
 use crate::vaults::quota::Quotas;
-use crate::vaults::roll::Rolls;
 use crate::vaults::shares::Bookkeeper;
 use crate::vaults::sweeps::Sweeps;
 
@@ -99,8 +100,10 @@ pub struct Core {
     pub heads: Arc<Heads>,
     /// The vaults' sweeps.
     pub sweeps: Sweeps,
-    /// The vaults' acknowledged stripes.
-    pub(crate) rolls: Rolls,
+    /// The vaults' acknowledged stripes, and their holders.
+    pub(crate) inventory: Inventory,
+    /// How far repair has come.
+    pub(crate) repair: Repair,
     /// The reserves of vaults that have reached their quota.
     pub quotas: Quotas,
     /// What the members give and take.
@@ -174,7 +177,7 @@ pub(crate) struct Opened {
 impl Core {
     /// Reads the rest of the node's state from its data folder.
     pub(crate) fn open(config: Config, opened: Opened) -> std::io::Result<Self> {
-        let Opened { identity, membership, swim, endpoint, executor, store, heads, clock, http, seeds } = opened;
+        let Opened { identity, membership, swim, endpoint, executor, store, heads, clock, http, mut seeds } = opened;
         let folder = config.data.clone();
         heads.load_history(&folder);
         // Use the trash's times only if the running time is lost: older records may hold a time in the future.
@@ -185,7 +188,9 @@ impl Core {
             activity: Activity::open(&folder),
             attendance: Attendance::open(&folder)?,
             helping: Helping::new(config.helper_budget),
-            rolls: Rolls::open(&folder),
+            // A simulation gives each run of a node the same seed.
+            inventory: Inventory::open(&folder, seeds.next_u64() ^ clock()),
+            repair: Repair::default(),
             quotas: Quotas::open(&folder)?,
             shares: Bookkeeper::open(&folder)?,
             endings: Endings::open(&folder)?,
@@ -252,10 +257,10 @@ impl Core {
         }
     }
 
-    /// The local shards of a stripe. They count as complete if the stripe is on its vault's roll.
+    /// The local shards of a stripe. They count as complete if the inventory lists the stripe.
     pub(crate) fn held(&self, stripe: &StripeId) -> Vec<Held> {
         let mut held = self.store.held(stripe);
-        held.iter_mut().for_each(|held| held.complete = held.complete || self.rolls.has(held.vault, stripe));
+        held.iter_mut().for_each(|held| held.complete = held.complete || self.inventory.lists(held.vault, stripe));
         held
     }
 

@@ -5,7 +5,9 @@
 pub mod cli;
 pub mod config;
 pub mod core;
+mod counting;
 pub mod identity;
+mod inventory;
 pub mod log;
 pub mod membership;
 pub mod monitoring;

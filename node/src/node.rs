@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::core::{Opened, is_lost};
+use crate::counting;
 use crate::identity::{self, FolderLock, Identity, IdentityError};
 use crate::membership::gate::MemberGate;
 use crate::membership::swim::Swim;
@@ -33,7 +34,7 @@ use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, checkpoint, losses, trash};
 use crate::vaults::heads::Heads;
-use crate::vaults::{endings, history, roll, shares, silence, sweeps};
+use crate::vaults::{endings, history, shares, silence, sweeps};
 
 // At their released paths too.
 #[doc(hidden)]
@@ -182,7 +183,7 @@ impl Node {
         spawn(core.heads.clone().run(core.endpoint.clone(), stopping.clone()).boxed());
         spawn(survey::run(core.clone(), stopping.clone()).boxed());
         spawn(crate::monitoring::overview::gather::run(core.clone(), stopping.clone()).boxed());
-        spawn(roll::follow::run(core.clone(), stopping.clone()).boxed());
+        spawn(counting::run(core.clone(), stopping.clone()).boxed());
         spawn(shares::follow::run(core.clone(), stopping.clone()).boxed());
         spawn(audit::run(core.clone(), stopping.clone()).boxed());
         spawn(sweeps::follow::run(core.clone(), stopping.clone()).boxed());
@@ -255,6 +256,13 @@ impl Node {
         let core = self.core.clone();
         if let Err(error) = self.core.executor.run(move || core.store.close()).await {
             tracing::error!(%error, "the store was not closed cleanly");
+        }
+        let save = |core: &Core| {
+            core.inventory.write_lines();
+            core.inventory.save()
+        };
+        if let Err(error) = self.core.blocking(save).await.flatten() {
+            tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
         }
         tracing::info!("the node has stopped");
     }

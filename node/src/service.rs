@@ -20,11 +20,11 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use crate::core::Core;
+use crate::counting::{self, share};
+use crate::inventory::Enrolled;
 use crate::membership::exchange;
 use crate::monitoring::metrics::label::{Call, Direction};
-use crate::store::VaultTag;
 use crate::vaults::history;
-use crate::vaults::roll::{Enrolled, share};
 use crate::vaults::sweeps::follow::check_named;
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
@@ -136,6 +136,14 @@ async fn answer(
             check_stripes(core, caller, &call.stripes).await?;
             reply::Kind::Enroll(share::answer(core, node_of(caller).ok(), call).await?)
         }
+        Kind::Holdings(call) => {
+            node_of(caller)?;
+            reply::Kind::Holdings(counting::answer::holdings(core, call).await?)
+        }
+        Kind::HoldingsChanged(call) => {
+            core.inventory.ask(&node_of(caller)?);
+            reply::Kind::HoldingsChanged(call)
+        }
         Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(core, node_of(caller)?, &call).await?),
         Kind::FollowSweep(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
@@ -164,7 +172,7 @@ async fn answer(
     Ok(Answer::of(reply))
 }
 
-/// Takes a head, and puts the stripes that come with it on the vault's roll.
+/// Takes a head, and lists the stripes that come with it.
 async fn write_head(
     core: &Arc<Core>,
     caller: &Caller,
@@ -177,14 +185,14 @@ async fn write_head(
     let (enrolled, reply) =
         tokio::join!(share::enroll(core, vault, if is_known { stripes } else { Vec::new() }), core.heads.write(call));
     if is_known && !call.enrolls {
-        core.rolls.note_unnamed(VaultTag::from(&vault));
+        core.inventory.note_unnamed();
     }
     enrolled.and(reply)
 }
 
 /// Gives another replica the heads that it lacks, after the stripes that they need.
 async fn exchange_heads(
-    core: &Core,
+    core: &Arc<Core>,
     caller: NodeId,
     call: &wire::ExchangeHeads,
 ) -> Result<wire::HeadsReply, wire::Error> {
@@ -196,7 +204,7 @@ async fn exchange_heads(
 }
 
 /// Only a device that may write can name stripes, and only with a sweep that its vault has reached. No prune would
-/// take a stripe with a later one off the roll.
+/// take a stripe with a later one off the list.
 async fn check_stripes(core: &Arc<Core>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.sweep).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {

@@ -5,7 +5,6 @@ pub mod heads;
 pub(crate) mod history;
 pub mod parcels;
 pub mod quota;
-pub(crate) mod roll;
 pub(crate) mod shares;
 pub(crate) mod silence;
 pub mod sweeps;

@@ -18,6 +18,11 @@ pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     replace_with(path, |file, _| file.write_all(contents))
 }
 
+/// As [`replace`], for contents that are too large for memory. `write` writes them.
+pub fn replace_by(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+    replace_with(path, |file, _| write(file))
+}
+
 /// As [`replace`], but every user can read the file, whatever the umask is.
 pub fn publish(path: &Path, contents: &[u8]) -> io::Result<()> {
     replace_with(path, |file, draft| {

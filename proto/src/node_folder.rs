@@ -9,5 +9,5 @@ pub const CLUSTER_KEY: &str = "cluster.key";
 pub const NAMES: &[&str] = &[
     "store", "table", "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
     "endings", "activity", "scrub", "rolls", "attendance", "shares", "history", "pause", "watches.json", "watches.seen",
-    "node.toml", "node.key", "member.cert", "lock", "cluster.locked",
+    "holders", "node.toml", "node.key", "member.cert", "lock", "cluster.locked",
 ];

@@ -1,20 +1,23 @@
 //! Is the data safe? One pure function answers, from the member table and what each member reports.
 //!
-//! Commands, the page and the metrics all show [`Overview::of`]. `evidence` works out what the reports prove, and
-//! `words` says it. A report is a claim: it can make the answer worse than other holders do, but never better.
+//! Commands, the page and the metrics all show [`Overview::of`]. `spare` reads one node's count of one vault,
+//! `cluster` combines the counts, and `words` says the result. `older` reads the reports of versions up to 0.3.
 
+mod cluster;
 mod entrances;
-mod evidence;
+mod findings;
 mod members;
+mod older;
+mod spare;
 mod stripes;
-mod unseen;
 mod words;
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use self::evidence::Evidence;
+use self::cluster::Cluster;
+use self::findings::Findings;
 pub use self::members::{Member, State, VaultUse};
 pub use self::stripes::{SPARES, Stripes};
 use crate::id::{NodeId, VaultId};
@@ -118,26 +121,36 @@ impl Overview {
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
         narrowest: Option<usize>,
     ) -> Self {
-        let is_member = |node: &NodeId| table.standing(node) == Some(Standing::Member);
-        let heard: Heard<'_> = replies.into_iter().filter(|(node, _)| is_member(node)).collect();
-        let labels = table.labels();
-        let members = members::list(table, &heard, &labels);
-        let narrowest = evidence::narrowest(&heard, narrowest, table.members().count());
-        let stripes = Stripes::sum(table, &heard, narrowest);
-        let evidence = Evidence::weigh(table, &heard, &members, &stripes, narrowest);
-        let present = || members.iter().filter(|member| member.state != State::Lost);
+        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let found = Findings::worst(cluster.by_vault().into_values());
+        let present = || cluster.members.iter().filter(|member| member.state != State::Lost);
         Self {
-            verdict: words::verdict(&evidence, &stripes, &labels),
-            majority: evidence.majority,
+            verdict: words::verdict(&cluster, &found),
+            majority: cluster.majority,
             capacity_bytes: total(present().map(|member| member.capacity_bytes)),
             used_bytes: total(present().map(|member| member.used_bytes)),
-            at_risk_bytes: if evidence.is_thin() { evidence.weakest.bytes } else { 0 },
-            unreadable_bytes: evidence.unreadable.map_or(0, |amount| amount.bytes),
-            stripes,
-            vaults: members::vaults(table, &heard, &members),
-            members,
+            at_risk_bytes: if cluster.is_thin(&found) { found.weakest.bytes } else { 0 },
+            unreadable_bytes: found.unreadable.map_or(0, |amount| amount.bytes),
+            vaults: members::vaults(table, &cluster.heard, &cluster.members),
+            stripes: cluster.stripes,
+            members: cluster.members,
         }
     }
+
+    /// The verdict on each vault by itself, from the same arguments. A vault that has been ended has none.
+    #[must_use]
+    pub fn by_vault<'a>(
+        table: &MemberTable,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+    ) -> BTreeMap<VaultId, Verdict> {
+        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        cluster.by_vault().into_iter().map(|(vault, found)| (vault, words::verdict(&cluster, &found))).collect()
+    }
+}
+
+fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Heard<'a> {
+    replies.into_iter().filter(|(node, _)| table.standing(node) == Some(Standing::Member)).collect()
 }
 
 /// What stands for an id in a report's margin: its first four bytes.
@@ -149,7 +162,12 @@ pub fn mark(id: &[u8]) -> u32 {
 /// What stands for a vault in a report of its use. It is too long for another vault to imitate.
 #[must_use]
 pub fn long_mark(vault: &VaultId) -> u64 {
-    vault.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+    first_eight(&vault.0)
+}
+
+/// What stands for a node or a vault in a count.
+fn first_eight(id: &[u8]) -> u64 {
+    id.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// A sum that no lie can overflow.

@@ -9,12 +9,13 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Enroll, EnrollReply,
+    Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll, EnrollReply,
     Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
-    GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, Holding, Introduce, Introduced, Knock, Knocked,
-    Margin, Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
-    PutShardReply, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Spread,
-    SpreadReply, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultUse, VaultUseReply,
+    GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
+    HoldingsReply, Introduce, Introduced, Knock, Knocked, Loss, Margin, Members, MembersReply, Memory, Moved,
+    OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads,
+    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Source, Spread, SpreadReply, Status,
+    StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply,
     WriteHead, admin, books, reach, reply, request, short,
 };
 

@@ -85,7 +85,7 @@ case_status_gives_no_yes_when_every_disk_was_wiped() {
         start $n
     done
     all_tell 9 'No: .* too many of its pieces are lost'
-    # Without their rolls the nodes miss nothing, and only the vault's device knows.
+    # Without their inventories the nodes miss nothing, and only the vault's device knows.
     for n in 1 2; do stop $n; done
     rm node{1,2}/rolls
     for n in 1 2; do start $n; done

@@ -28,7 +28,7 @@ impl Core {
     /// Waits until no pause holds.
     pub(crate) async fn resumed(&self) {
         while self.is_paused() {
-            self.overview.pauses.fetch_add(1, Ordering::Relaxed);
+            self.repair.pauses.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(LOOK_INTERVAL).await;
         }
     }

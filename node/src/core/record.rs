@@ -95,7 +95,7 @@ impl Core {
             let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
             if why == Renewal::Stay && !left {
                 if self.leaving() {
-                    self.rolls.note_return();
+                    self.inventory.note_return();
                 }
                 self.record.leaving.store(false, Ordering::Relaxed);
             }

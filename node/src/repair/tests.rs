@@ -2,6 +2,7 @@
 
 mod ledger;
 mod moves;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,11 +125,22 @@ impl World {
         (!self.silent.contains(&place)).then(|| vec![u8::from(self.wiped.contains(&place))].into())
     }
 
+    fn mine(&self) -> Held {
+        let (index, vault) = (self.held[&self.place(&self.view.me)] as usize, VaultTag::default());
+        Held {
+            index,
+            state: ShardState::Live,
+            complete: self.complete,
+            touched: 0,
+            len: 1 << 20,
+            scheme: scheme(),
+            vault,
+        }
+    }
+
     fn answers(&mut self, ledger: &Ledger, cause: Cause) -> Answers {
-        let (me, scheme, complete) = (self.view.me, scheme(), self.complete);
-        let (index, vault) = (self.held[&self.place(&me)] as usize, VaultTag::default());
-        let mine = Held { index, state: ShardState::Live, complete, touched: 0, len: 1 << 20, scheme, vault };
-        let mut census = Census::new(me, &[mine], false).unwrap();
+        let (me, scheme) = (self.view.me, scheme());
+        let mut census = Census::new(me, &[self.mine()], false).unwrap();
         let asked = ledger.whom(&self.at(), &STRIPE, scheme, cause);
         let others = self.places(&(&asked & &self.view.others_up().collect()));
         for place in others.iter().filter(|place| !self.silent.contains(place)) {

@@ -116,25 +116,12 @@ pub(super) async fn put(
         if stored {
             admit::stored(core, &header, room);
         }
-        if stored && writer.is_some() {
-            note_arrival(core, &header, call.enrolls);
-        }
         if !core.sweeps.condemns_held(&header) {
             core.sweeps.forget(&header.id());
         }
         Ok(stored)
     });
     Ok(wire::PutShardReply { already: !stored.await? })
-}
-
-/// Notes a device's put for the margin. Only a head replica hears whether the device, if it `enrolls`, has succeeded.
-fn note_arrival(core: &Core, header: &SignedHeader, enrolls: bool) {
-    let (view, vault, stripe) = (core.membership.view(), VaultTag::from(&header.vault), header.id());
-    let will_claim = enrolls && !core.rolls.has(vault, &stripe) && view.head_list(&header.vault).contains(&view.me);
-    if will_claim {
-        core.rolls.await_claim(vault, stripe);
-    }
-    core.overview.arrivals.put(stripe, header.scheme, will_claim, &view);
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.
@@ -358,7 +345,8 @@ pub(super) async fn alert(
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
         // Only nodes move shards, and only nodes that are up can be asked.
-        if asks.is_none() && !core.store.held(&stripe).is_empty() {
+        if let Some(held) = core.store.held(&stripe).first().filter(|_| asks.is_none()) {
+            core.inventory.doubt(held.vault, stripe);
             core.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
@@ -368,7 +356,9 @@ pub(super) async fn alert(
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     work(core, move |core| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
-        if live_indices(&core.store.held(&stripe)).next().is_some() && !foreign(core, &stripe, asks)? {
+        let held = core.store.held(&stripe);
+        if live_indices(&held).next().is_some() && !foreign(core, &stripe, asks)? {
+            core.inventory.doubt(held[0].vault, stripe);
             core.alerts.add(stripe);
         }
         Ok(wire::AlertReply {})

@@ -7,6 +7,7 @@
 //! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, but it stays on
 //! disk and is retried.
 
+mod changes;
 pub mod check;
 mod checkpoint;
 mod checkpointing;
@@ -546,6 +547,16 @@ impl SegmentStore {
     #[must_use]
     pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         lock(&self.table).stripes(after, limit)
+    }
+
+    /// The same, each with its readable shards.
+    pub(crate) fn page(&self, after: Option<StripeId>, limit: usize) -> table::Page {
+        lock(&self.table).page(after, limit)
+    }
+
+    /// From now on the table remembers which stripes gain or lose live shards, and notifies the `watcher`.
+    pub(crate) fn watch(&self, watcher: Arc<tokio::sync::Notify>) {
+        lock(&self.table).watch(watcher);
     }
 
     /// Moves a live shard to the trash, at this running time in milliseconds.

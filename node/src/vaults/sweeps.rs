@@ -280,12 +280,16 @@ impl Sweeps {
 
     /// The followed sweeps of these vaults. An ended vault gets an empty list.
     fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
+        vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), self.list(vault)?))).collect()
+    }
+
+    /// The same for one vault.
+    pub(crate) fn list(&self, vault: &VaultId) -> Option<Arc<Sweep>> {
         let state = self.state.lock();
-        let sweep = |vault: &VaultId| match state.ended.contains(vault) {
+        match state.ended.contains(vault) {
             true => Some(Arc::new(Sweep::new(ENDED, &[]))),
             false => state.followed.get(vault).map(|followed| followed.sweep.clone()),
-        };
-        vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), sweep(vault)?))).collect()
+        }
     }
 
     /// The version of each vault's followed sweep. With `undone`, only the sweeps still to be applied.

@@ -1,5 +1,7 @@
 //! The verdict's sentences, and that it promises no more than a model cluster keeps.
 
+mod older;
+
 use std::sync::LazyLock;
 
 use proptest::collection::{btree_set, vec};
@@ -10,10 +12,13 @@ use crate::cert::{MemberCert, VaultCert};
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, Statement};
 use crate::short::Reason;
-use crate::wire::{Margin, RollCall, Share, Short, VaultBytes};
+use crate::wire::{Count, HolderSet, Loss, Margin, Short, Source, VaultBytes, VaultCount};
 
 const VAULT: VaultId = VaultId([7; 32]);
 const OFFER: u64 = 1 << 40;
+
+const COUNTING: &str = "Not known yet: the machines are still counting";
+const HIDING: &str = "Not known: some data may lie only on machines that do not answer";
 
 static EIGHT: LazyLock<World> = LazyLock::new(|| World::new(8));
 
@@ -25,9 +30,13 @@ struct World {
     replies: BTreeMap<usize, StatusReply>,
 }
 
+fn cluster_key() -> SecretKey {
+    SecretKey::from_seed(&[0; 32])
+}
+
 impl World {
     fn new(nodes: usize) -> Self {
-        let cluster = SecretKey::from_seed(&[0; 32]);
+        let cluster = cluster_key();
         let mut table = MemberTable::new(cluster.public().into());
         table.add_vault(VaultCert::issue(&cluster, VAULT, 0, 0));
         for number in 0..nodes {
@@ -47,29 +56,37 @@ impl World {
 
     /// What node `me` reports of `stripes` of 12 MiB, of which half the shards are spare, while some nodes are `off`.
     fn count(&self, me: usize, stripes: &[Vec<usize>], off: &[usize]) -> StatusReply {
-        let mut margin = Margin { age_ms: 5000, reached: (self.ids.len() - off.len()) as u32, ..Margin::default() };
-        let held: Vec<_> = stripes.iter().filter(|holders| holders.contains(&me)).collect();
-        for holders in &held {
-            let (away, there): (Vec<usize>, Vec<usize>) = holders.iter().partition(|node| off.contains(node));
-            let share = Some(Share { bytes: (12 << 20) / there.len() as u64, vaults: vec![mark(&VAULT.0)] });
-            let (k, up) = (holders.len() as u32 / 2, there.len() as u32);
-            (margin.narrowest, margin.narrowest_k) = (Some(2 * k), k);
-            margin.holders.extend(self.marks(&there));
-            if up < k {
-                (margin.unreadable, margin.needed) = (share, k - up);
-                margin.awaited.extend(self.marks(&away));
-            } else if margin.spare.is_none_or(|spare| up - k < spare) {
-                (margin.weakest, margin.spare) = (share, Some(up - k));
-            }
-        }
-        StatusReply { uptime_ms: 900_000, shards: held.len() as u64, margin: Some(margin), ..StatusReply::default() }
+        let source = |(number, node): (usize, &NodeId)| Source {
+            node: first_eight(&node.0),
+            run: 1,
+            next: 10,
+            age_ms: Some(5000),
+            is_counted: !off.contains(&number),
+            ..Source::default()
+        };
+        let set = |holders: &Vec<usize>| HolderSet {
+            holders: holders.iter().map(|node| *node as u32).collect(),
+            needed: holders.len() as u32 / 2,
+            bytes: 12 << 20,
+            ..HolderSet::default()
+        };
+        let vault =
+            VaultCount { vault: long_mark(&VAULT), sets: stripes.iter().map(set).collect(), ..Default::default() };
+        let (vaults, sources) = (vec![vault], self.ids.iter().enumerate().map(source).collect());
+        let count = Count { vaults, sources, is_whole: true, complete_age_ms: Some(0), run: 1, ..Count::default() };
+        let margin = Margin { narrowest: stripes.iter().map(|it| it.len() as u32).min(), ..Margin::default() };
+        let shards = stripes.iter().filter(|holders| holders.contains(&me)).count() as u64;
+        StatusReply { uptime_ms: 900_000, shards, count: Some(count), margin: Some(margin), ..StatusReply::default() }
     }
 
     /// The nodes counted while those of `then` were off, and those of `now` are silent.
     fn with(&self, stripes: &[Vec<usize>], then: &[usize], now: &[usize]) -> Self {
-        let answering = (0..self.ids.len()).filter(|node| !now.contains(node));
-        let count = |node| (node, self.count(node, stripes, if then.contains(&node) { now } else { then }));
-        Self { replies: answering.map(count).collect(), ..self.clone() }
+        self.reporting(now, |node| self.count(node, stripes, if then.contains(&node) { now } else { then }))
+    }
+
+    fn reporting(&self, silent: &[usize], report: impl Fn(usize) -> StatusReply) -> Self {
+        let answering = (0..self.ids.len()).filter(|node| !silent.contains(node));
+        Self { replies: answering.map(|node| (node, report(node))).collect(), ..self.clone() }
     }
 
     fn change(mut self, nodes: impl IntoIterator<Item = usize>, change: impl Fn(&mut StatusReply)) -> Self {
@@ -77,8 +94,22 @@ impl World {
         self
     }
 
+    fn change_all(mut self, change: impl Fn(&mut StatusReply)) -> Self {
+        self.replies.values_mut().for_each(change);
+        self
+    }
+
+    fn evicting(mut self, node: usize) -> Self {
+        self.table.add_statement(Statement::issue(&cluster_key(), self.ids[node], crate::member::Verdict::Evicted, 0));
+        self
+    }
+
+    fn heard(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
+        self.replies.iter().map(|(node, reply)| (self.ids[*node], reply))
+    }
+
     fn overview(&self) -> Overview {
-        Overview::of(&self.table, self.replies.iter().map(|(node, reply)| (self.ids[*node], reply)), None)
+        Overview::of(&self.table, self.heard(), None)
     }
 
     /// The text and the advice, with the nodes called A, B and so on.
@@ -98,26 +129,20 @@ fn margin(status: &mut StatusReply) -> &mut Margin {
     status.margin.as_mut().unwrap()
 }
 
-#[test]
-fn a_cluster_of_one_has_no_other_member_to_blame() {
-    let said = |nodes| {
-        World::new(nodes).with(&[vec![0]], &[], &[]).change([0], |status| margin(status).spare = Some(0)).said()
-    };
-    assert!(said(1).contains("One machine cannot keep a spare copy"), "{}", said(1));
-    assert!(said(2).contains("another member's data"), "{}", said(2));
+fn count(status: &mut StatusReply) -> &mut Count {
+    status.count.as_mut().unwrap()
 }
 
-#[test]
-fn a_starting_node_may_be_the_last_holder_of_what_went_with_dropped_ones() {
-    let mut world = EIGHT.with(&[vec![0, 1], vec![2, 7]], &[7], &[7]);
-    let cluster = SecretKey::from_seed(&[0; 32]);
-    world.table.add_statement(Statement::issue(&cluster, EIGHT.ids[7], crate::member::Verdict::Evicted, 0));
-    assert_eq!(world.overview().verdict.may_fail, Some(0));
-    let started = world.change([2], |status| status.uptime_ms = 6000);
-    let alone = started.clone().change([2], |status| margin(status).reached = 1);
-    let unfinished = started.change([2], |status| *margin(status) = Margin { partial: true, ..Margin::default() });
-    for world in [alone, unfinished] {
-        assert!(world.overview().verdict.counting, "{}", world.said());
+fn set(status: &mut StatusReply) -> &mut HolderSet {
+    &mut count(status).vaults[0].sets[0]
+}
+
+#[track_caller]
+fn expect(cases: impl IntoIterator<Item = (World, &'static str)>) {
+    for (number, (world, expected)) in cases.into_iter().enumerate() {
+        let said = world.said();
+        assert!(said.starts_with(expected), "case {number}: {said}\ninstead of: {expected}");
+        assert!(!said.contains("stripe") && !said.contains("shard"), "{said}");
     }
 }
 
@@ -128,33 +153,18 @@ fn each_situation_has_its_sentence() {
             status.short = vec![Short { reason: reason.into(), stripes: 1, ..Short::default() }]
         }
     };
+    let lost = || one(&[], &[]).change_all(|it| set(it).holders.truncate(3)).change([0], short(Reason::Repairing));
     let repairs =
-        |status: &mut StatusReply| (margin(status).replaced, status.repair_left_ms) = (EIGHT.marks(&[3]), 9_000_000);
-    let lost = || one(&[3], &[]).change([0], repairs).change([0], short(Reason::Repairing));
-    let cut_off = EIGHT.count(4, &[vec![4, 5, 6, 7]], &[0, 5, 6, 7]);
-    let mut emptied = EIGHT.with(&[], &[], &[7]);
-    let cluster = SecretKey::from_seed(&[0; 32]);
-    emptied.table.add_statement(Statement::issue(&cluster, EIGHT.ids[7], crate::member::Verdict::Evicted, 0));
-    let counting = "Not known yet: the machines are still counting";
-    let cases = [
+        |it: &mut StatusReply| (margin(it).replaced, margin(it).repairing_ms) = (EIGHT.marks(&[3]), 2_399_000);
+    let unspared = |nodes| World::new(nodes).with(&[vec![0]], &[], &[]);
+    expect([
         (EIGHT.with(&[], &[], &[]), "Yes. Nothing is stored yet."),
-        (EIGHT.with(&[], &[], &[]).change([0], |status| status.shards = 1), counting),
         (one(&[], &[]), "Yes. Any two machines may fail."),
         (one(&[], &[7]), "Yes. The machine H is away; two more may fail."),
         (one(&[], &[3]), "Yes. The machine D is away; one more may fail."),
         (one(&[3], &[3]).change([0], short(Reason::Away)), "Yes. The machine D is away; one more may fail."),
-        (one(&[], &[]).change([3], |status| status.uptime_ms = 100), "Yes. Any one machine may fail."),
-        (one(&[], &[]).change([3], |status| status.shards = 0), "Yes. Any one machine may fail."),
-        (one(&[], &[]).change([3], |status| status.store.get_or_insert_default().deleted = 1), "Yes. Any one"),
-        (
-            one(&[], &[7]).change([0], |status| margin(status).possible = EIGHT.marks(&[6, 7])),
-            "Yes. The machine H is away; one",
-        ),
         (lost(), "Yes. Any one machine may fail."),
-        (
-            lost().change([0], |status| margin(status).repairing_ms = 2_399_000),
-            "Yes, and repair puts back what was on the disk of D: 40 minutes left.",
-        ),
+        (lost().change([0], repairs), "Yes, and repair puts back what was on the disk of D: 40 minutes left."),
         (
             one(&[3], &[3]).change([0], short(Reason::Full)),
             "Careful: one more machine may fail, after that 12 MiB of one vault cannot be read. The machine D is \
@@ -164,146 +174,129 @@ fn each_situation_has_its_sentence() {
             one(&[], &[]).change([0], short(Reason::CutOff)),
             "Yes, but repair cannot go on. Any two machines may fail. Some machines miss each other",
         ),
-        (one(&[2, 3], &[2, 3]), "Careful: if one more machine fails, 12 MiB of one vault cannot be read."),
+        (one(&[], &[2, 3]), "Careful: if one more machine fails, 12 MiB of one vault cannot be read."),
+        (unspared(1), "Careful: if one more machine fails, 12 MiB of one vault may be lost. One machine cannot keep"),
+        (unspared(2), "Careful: if one more machine fails, 12 MiB of one vault may be lost. Its owner should run"),
         (one(&[], &[]).change([0], |status| status.stripes_malformed = 1), "Careful: some data cannot be repaired."),
         (EIGHT.with(&[(0..6).collect()], &[], &[4, 5, 6, 7]), "Careful: only 4 of 8 machines can be reached"),
         (
-            one(&[1, 2, 3], &[1, 2, 3]),
+            one(&[], &[1, 2, 3]),
             "No: 12 MiB of one vault cannot be read until at least one of these machines is back: B, C and D.",
         ),
-        (one(&[1, 2, 3], &[]), counting),
-        (one(&[], &[1, 2, 3]), "Not known: so many machines have just gone"),
-        (one(&[], &[0, 1, 2, 3]), "Not known: some data may lie only on machines that do not answer: A, B, C and D."),
-        (one(&[], &[7]).change([0], |status| margin(status).doubtful = true), "Not known: some data cannot be read"),
+        (one(&[], &[0, 1, 2, 3]), "No: 12 MiB of one vault cannot be read until at least two of these machines are"),
         (
-            one(&[], &[]).change([0], |status| margin(status).doubtful = true),
-            "Not known: some data cannot be read: its upload was interrupted, or too many of its pieces are lost.",
+            one(&[7], &[7]).change_all(|status| set(status).holders.clear()),
+            "No: 12 MiB of one vault cannot be read, as too many of its pieces are lost.",
         ),
-        (one(&[], &[]).change(0..3, |status| margin(status).partial = true), "Yes."),
-        (one(&[], &[]).change(0..4, |status| margin(status).partial = true), counting),
-        (one(&[], &[]).change(0..4, |status| margin(status).age_ms = 700_000), counting),
-        (one(&[], &[]).change([0], |status| *status = EIGHT.count(0, &[vec![0, 1]], &[1, 2, 3, 4, 5])), "Yes."),
-        (one(&[], &[]).change([4], |status| *status = cut_off.clone()), "Yes."),
-        (one(&[], &[]).change([4], |it| *it = cut_off.clone()).change([4], |it| margin(it).awaited.clear()), counting),
-        (emptied, "Not known: the remaining machines hold nothing"),
         (EIGHT.clone(), "Not known: no machine answers."),
-    ];
-    for (world, expected) in cases {
-        let said = world.said();
-        assert!(said.starts_with(expected), "{said}\ninstead of: {expected}");
-        assert!(!said.contains("stripe") && !said.contains("shard"), "{said}");
-    }
+    ]);
 }
 
 #[test]
-fn roll_calls_tell_what_no_holder_can() {
-    let called = |world: World, call: RollCall| {
-        let all: Vec<usize> = world.replies.keys().copied().collect();
-        world.change(all, |status| status.roll_call = Some(call.clone()))
-    };
-    let found = RollCall { age_ms: 5000, keepers: EIGHT.marks(&[0]), covers_all: true, ..RollCall::default() };
-    let missing = |awaited| {
-        let missing = Some(Share { bytes: 1 << 20, vaults: vec![mark(&VAULT.0)] });
-        RollCall { missing, awaited: EIGHT.marks(awaited), ..found.clone() }
-    };
-    let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], &[], now);
-    let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
-    let alone_on_h = RollCall { keepers: EIGHT.marks(&[7]), narrowest: Some(1), ..found.clone() };
-    let mut bereft = one(&[], &[4, 5, 6, 7]);
-    for node in &EIGHT.ids[4..7] {
-        let cluster = SecretKey::from_seed(&[0; 32]);
-        bereft.table.add_statement(Statement::issue(&cluster, *node, crate::member::Verdict::Evicted, 0));
-    }
-    let lagging = RollCall { lags: true, ..found.clone() };
-    let caught_up = |status: &mut StatusReply| status.roll_call = Some(found.clone());
-    let (counting, hiding) = ("Not known yet", "Not known: some data may lie only");
-    let cases = [
-        (called(one(&[], &[]), missing(&[])), "No: 8 MiB of one vault cannot be read, as too many"),
-        (called(one(&[], &[7]), missing(&[7])), "No: 7 MiB of one vault cannot be read until H is back."),
-        (called(one(&[], &[]), missing(&[7])), counting),
-        (called(one(&[2, 3], &[2, 3]), missing(&[7])), "Not known: machines have just found each other"),
-        (called(one(&[], &[]), found.clone()).change([7], |it| it.roll_call = Some(missing(&[0]))), "Yes."),
-        (called(one(&[], &[]), found.clone()).change([0], |it| it.roll_call = Some(missing(&[7]))), counting),
-        (called(one(&[], &[7]), found.clone()).change([1], |it| it.roll_call = Some(alone_on_h.clone())), hiding),
-        (called(one(&[], &[]), found.clone()).change([0], |status| status.uptime_ms = 100), counting),
-        (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),
-        (called(narrow(&[6, 7]), found.clone()).change([0, 1], |status| status.roll_call = None), "Yes."),
-        (called(narrow(&[6, 7]), found.clone()).change([0, 1, 2], |status| status.roll_call = None), hiding),
-        (called(narrow(&[6, 7]), RollCall { covers_all: false, ..found.clone() }), hiding),
-        (called(narrow(&[0, 1]), found.clone()), hiding),
-        (called(narrow(&[1, 5, 6, 7]), found.clone()), "Careful: if one more machine fails"),
-        (called(narrow(&[1, 5, 6, 7]), RollCall { lags: true, ..found.clone() }), hiding),
-        (called(one(&[], &[7]), alone_on_h.clone()), hiding),
-        (called(one(&[2, 7], &[2, 3, 7]), alone_on_h), hiding),
-        (called(bereft.clone(), found.clone()), "Yes."),
-        (called(bereft, RollCall { keepers: EIGHT.marks(&[7]), ..found.clone() }), hiding),
-        (called(wide(), found.clone()), "Careful: if one more machine fails"),
-        (called(wide(), RollCall { lags: true, ..found.clone() }), hiding),
-        (called(narrow(&[1, 4, 5, 6, 7]), found.clone()), "Careful: if one more machine fails"),
-        (called(EIGHT.with(&[(0..6).collect()], &[], &[4, 5, 6, 7]), lagging), hiding),
-        (called(wide(), RollCall { keepers: EIGHT.marks(&[7]), ..found.clone() }), hiding),
-        (called(wide(), RollCall { lags: true, ..found.clone() }).change([0], caught_up), "Careful"),
-    ];
-    for (world, expected) in cases {
-        let said = world.said();
-        assert!(said.starts_with(expected), "{said}\ninstead of: {expected}");
-    }
+fn a_holder_counts_only_while_it_has_kept_what_it_told_of() {
+    let loses = |vault, change| move |status: &mut StatusReply| count(status).losses = vec![Loss { vault, change }];
+    let restarts = |status: &mut StatusReply| (status.uptime_ms, count(status).run) = (100, 2);
+    let (two, one_only) = ("Yes. Any two machines may fail.", "Yes. Any one machine may fail.");
+    expect([
+        (one(&[], &[]).change([3], restarts), one_only),
+        (one(&[], &[]).change([3], |status| status.store.get_or_insert_default().deleted = 1), one_only),
+        (one(&[], &[]).change([3], loses(long_mark(&VAULT), 10)), one_only),
+        (one(&[], &[]).change([3], loses(long_mark(&VAULT), 9)), two),
+        (one(&[], &[]).change([3], loses(5, 10)), two),
+        (one(&[], &[]).change(1..4, restarts), COUNTING),
+        (one(&[], &[]).change(1..4, loses(long_mark(&VAULT), 10)), "Not known: so many machines have just gone"),
+        (one(&[], &[2, 3]).change([1], restarts), "Not known: so many machines have just gone"),
+        (one(&[], &[1, 2, 3]).change([0], restarts), "No: about 12 MiB or more of one vault cannot be read"),
+    ]);
 }
 
 #[test]
-fn older_nodes_are_believed_while_their_counts_are_current() {
-    let older = |now: &[usize]| {
-        one(&[], now).change(0..7, |status| {
-            (status.margin, status.stripes_whole, status.stripes_by_spare) = (None, 1, vec![0, 0, 1]);
-            status.up = EIGHT.ids.iter().map(|id| id.0.to_vec().into()).collect();
+fn a_count_that_is_being_made_raises_no_alarm_and_hides_none_for_long() {
+    let behind = |age_ms| {
+        one(&[], &[]).change_all(|status| {
+            set(status).holders.clear();
+            count(status).sources.iter_mut().for_each(|source| source.is_behind = true);
+            count(status).complete_age_ms = Some(age_ms);
         })
     };
-    let current = || older(&[]).change([7], |status| status.members_up = 8);
-    let cases = [
-        (current(), Answer::Yes, "safe"),
-        (current().change([0], |status| status.stripes_degraded = 1), Answer::Yes, "repairing"),
-        (current().change([0], |status| status.stripes_at_risk = 1), Answer::Yes, "at risk"),
-        (current().change([0], |status| status.stripes_by_spare = vec![1]), Answer::Careful, "nothing to spare"),
-        (current().change([0], |status| status.stripes_unreadable = 1), Answer::No, "unreadable"),
-        (current().change([0], |status| status.survey_outdated = true), Answer::Unknown, "not yet known"),
-        (current().change([0], |status| status.survey_age_ms = u64::MAX), Answer::Unknown, "not yet known"),
-        (older(&[7]), Answer::Unknown, "not yet known"),
-    ];
-    for (world, answer, released) in cases {
-        let overview = world.overview();
-        assert_eq!((overview.verdict.answer, overview.stripes.released_verdict()), (answer, released));
-    }
-    assert_eq!(current().change([0], |status| status.stripes_at_risk = 1).overview().verdict.may_fail, Some(1));
+    let cut_off = |status: &mut StatusReply| *status = EIGHT.count(4, &[vec![0, 1, 2, 3]], &[0, 1, 2, 3, 5, 6, 7]);
+    expect([
+        (behind(100), COUNTING),
+        (
+            behind(600_000),
+            "Not known: so many machines have just gone or restarted that some data may be unreadable. The last \
+             complete count was 10 minutes ago.",
+        ),
+        (one(&[], &[]).change([4], cut_off), "Yes. Any two machines may fail."),
+        (one(&[], &[]).change([4], |status| set(status).holders.clear()), "No: 12 MiB"),
+        (one(&[], &[]).change_all(|it| (set(it).holders, set(it).is_doubtful) = (vec![0], true)), "Not known: so"),
+    ]);
 }
 
 #[test]
-fn a_fifth_of_300_nodes_may_come_and_go() {
-    let stripes: Vec<Vec<usize>> =
-        (0..30).map(|at| (0..40).map(|index| (at * 10 + index * 7) % 300).collect()).collect();
-    let then: Vec<usize> = (0..300).step_by(5).collect();
-    let now = [&then[4..], &[1, 2, 3, 4]].concat();
-    let started = |status: &mut StatusReply| {
-        (status.uptime_ms, *margin(status)) = (9, Margin { partial: true, ..Margin::default() })
+fn a_yes_needs_counts_that_list_every_stripe() {
+    let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], now, now);
+    let (unsure, lags) =
+        (|it: &mut StatusReply| count(it).is_whole = false, |it: &mut StatusReply| count(it).lags = true);
+    let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
+    let unloaded = |status: &mut StatusReply| {
+        *count(status) = Count { vaults: count(status).vaults.clone(), run: 1, ..Count::default() };
+        count(status).vaults[0].sets.clear();
     };
-    let said = World::new(300).with(&stripes, &then, &now).change([0, 5], started).said();
-    // Each stripe had eight holders away, and no node shares stripes with more than two of those that went since.
-    assert!(said.starts_with("Yes. 60 of 300 machines are away; 10 more may fail."), "{said}");
+    expect([
+        (narrow(&[6, 7]), "Yes. The machines G and H are away; one more may fail."),
+        (narrow(&[6, 7]).change(0..2, unsure), "Yes."),
+        (narrow(&[6, 7]).change(0..3, unsure), HIDING),
+        (narrow(&[6, 7]).change(0..3, lags), HIDING),
+        (narrow(&[7]).change_all(unsure), "Yes."),
+        (wide(), "Careful: if one more machine fails"),
+        (wide().change_all(lags), HIDING),
+        (wide().change(1..3, lags), "Careful"),
+        (one(&[], &[]).change_all(unloaded), COUNTING),
+        (one(&[], &[]).change_all(unloaded).change_all(|status| status.shards = 0), COUNTING),
+        (one(&[], &[]).change_all(|status| count(status).vaults.clear()), COUNTING),
+        (EIGHT.with(&[], &[], &[7]).evicting(7), "Yes. Nothing is stored yet."),
+        (EIGHT.with(&[], &[], &[7]).evicting(7).change_all(unsure), HIDING),
+    ]);
 }
 
 #[test]
-fn narrow_stripes_get_a_yes_among_many_sleepers_only_if_a_loss_would_show() {
-    let (world, away) = (World::new(300), Vec::from_iter((0..300).step_by(5)));
-    let said = |n: usize, k: u32| {
-        let stripes: Vec<Vec<usize>> = (0..290).map(|at| (at..at + n).collect()).collect();
-        let many = |status: &mut StatusReply| (status.stripes_whole, margin(status).narrowest_k) = (10_000, k);
-        let world = world.with(&stripes, &away, &away).change((0..300).filter(|node| node % 5 > 0), many);
-        world.change([1], |liar| margin(liar).narrowest_k = 7).said()
+fn the_rest_of_the_sets_bounds_the_answer_and_proves_no_loss() {
+    let rest = |now: &[usize]| {
+        let all = HolderSet { holders: (0..8).collect(), needed: 6, bytes: 1 << 20, is_doubtful: false, is_rest: true };
+        one(&[], now).change_all(|status| count(status).vaults[0].sets.push(all.clone()))
     };
-    let yes = said(8, 4);
-    assert!(yes.starts_with("Yes. 60 of 300 machines are away; two more") && yes.contains("not proven"), "{yes}");
-    for (n, k) in [(8, 1), (8, u32::MAX), (4, 2)] {
-        assert!(said(n, k).starts_with("Not known: some data may lie only"), "{k} of {n}");
+    expect([
+        (rest(&[]), "Yes. Any two machines may fail."),
+        (rest(&[7]), "Yes. The machine H is away; one more may fail."),
+        (rest(&[5, 6, 7]), "Not known: so many machines have just gone"),
+    ]);
+}
+
+#[test]
+fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
+    let (mut world, other) = (one(&[], &[]), VaultId([8; 32]));
+    world.table.add_vault(VaultCert::issue(&cluster_key(), other, 0, 0));
+    let sets = vec![HolderSet { holders: vec![4], needed: 2, bytes: 1 << 20, ..HolderSet::default() }];
+    let lost = VaultCount { vault: long_mark(&other), sets, ..VaultCount::default() };
+    let world = world.change_all(|status| count(status).vaults.push(lost.clone()));
+    let no = "No: 1 MiB of one vault cannot be read, as too many of its pieces are lost.";
+    assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
+    let each = Overview::by_vault(&world.table, world.heard(), None);
+    assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), Answer::No));
+}
+
+#[test]
+fn a_large_cluster_is_judged_by_the_replicas_that_answer() {
+    let stripes: Vec<Vec<usize>> = (0..30).map(|at| (at * 10..at * 10 + 10).collect()).collect();
+    let away: Vec<usize> = (0..300).step_by(5).collect();
+    let world = World::new(300).with(&stripes, &away, &away);
+    for replicas in [12, 3] {
+        let others = world.replies.keys().copied().skip(replicas);
+        let said = world.clone().change(others, |status| count(status).vaults.clear()).said();
+        assert!(said.starts_with("Yes. 60 of 300 machines are away; three more may fail."), "{said}");
     }
+    assert!(world.change_all(|status| count(status).vaults.clear()).said().starts_with(HIDING));
 }
 
 #[test]
@@ -320,7 +313,9 @@ fn claims_are_bounded_and_improve_nothing() {
         status.stripes_by_spare = vec![u64::MAX; 999];
         status.vaults = vec![VaultBytes { vault: long_mark(&VAULT), bytes: u64::MAX }; 3];
         status.excluded = vec![EIGHT.ids[2].0.to_vec().into(); 9];
-        (margin(status).spare, margin(status).narrowest) = (Some(u32::MAX), Some(u32::MAX));
+        *set(status) =
+            HolderSet { holders: (0..99).chain([u32::MAX]).collect(), bytes: u64::MAX, ..Default::default() };
+        margin(status).narrowest = Some(u32::MAX);
     });
     let overview = lies.overview();
     assert_eq!((overview.verdict.may_fail, overview.stripes.by_spare.len()), (Some(1), SPARES));
@@ -338,10 +333,12 @@ proptest! {
         then in btree_set(0..8usize, 0..4),
         now in btree_set(0..8usize, 0..6),
         is_current in any::<bool>(),
+        are_older in any::<bool>(),
     ) {
         let stripes: Vec<Vec<usize>> = stripes.into_iter().map(Vec::from_iter).collect();
         let (then, now) = (Vec::from_iter(then), Vec::from_iter(now));
-        let verdict = EIGHT.with(&stripes, if is_current { &now } else { &then }, &now).overview().verdict;
+        let with = if are_older { World::with_margins } else { World::with };
+        let verdict = with(&EIGHT, &stripes, if is_current { &now } else { &then }, &now).overview().verdict;
         let left = stripes.iter().map(|holders| holders.iter().filter(|node| !now.contains(node)).count() as u64);
         let spare = left.min().unwrap().checked_sub(2);
         match verdict.answer {
@@ -349,7 +346,8 @@ proptest! {
             Answer::No => prop_assert_eq!(spare, None),
             Answer::Careful | Answer::Unknown => {}
         }
-        if is_current && now.len() < 4 {
+        // A node that has stopped since the count counts at once.
+        if (is_current && now.len() < 4) || (!are_older && then.iter().all(|node| now.contains(node))) {
             prop_assert_eq!((verdict.may_fail, verdict.answer == Answer::No), (spare.or(Some(0)), spare.is_none()));
         }
     }

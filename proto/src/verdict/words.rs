@@ -1,12 +1,13 @@
-//! Picks the answer that the evidence allows, and says it in the words of a vault's user.
+//! Picks the answer that the findings allow, and says it in the words of a vault's user.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use super::cluster::Cluster;
 use super::entrances::Entrances;
-use super::evidence::{Amount, Evidence};
+use super::findings::{Amount, Findings};
 use super::{Answer, Stripes, Verdict};
 use crate::human::{many, rough};
-use crate::id::NodeId;
+use crate::id::{NodeId, VaultId};
 use crate::short::Reason;
 
 /// Most machines that one sentence names.
@@ -16,18 +17,18 @@ const BRING_BACK: &str = "Bring machines back, or check the network.";
 
 const SHUT: &str = "no machine that is up can be reached from outside its home, so backups and restores may fail";
 
-const UNPROVEN: &str = "With so many machines away, this is likely but not proven: 'potluck check' tests a vault.";
-
 struct Case<'a> {
-    found: &'a Evidence,
+    cluster: &'a Cluster<'a>,
+    found: &'a Findings,
     stripes: &'a Stripes,
-    labels: &'a BTreeMap<NodeId, String>,
 }
 
 /// The first rule that applies gives the verdict.
-pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<NodeId, String>) -> Verdict {
-    let case = Case { found, stripes, labels };
-    let unknown = |why: &str, advice| said(Answer::Unknown, format!("Not known: {why}."), Some(advice), None);
+pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
+    let (stripes, case) = (&cluster.stripes, Case { cluster, found, stripes: &cluster.stripes });
+    let unknown = |why: &str, advice| {
+        said(Answer::Unknown, format!("Not known: {why}.{}", case.last_count()), Some(advice), None)
+    };
     let careful =
         |why: &str, advice: &str, spare| said(Answer::Careful, format!("Careful: {why}."), Some(advice), spare);
     if let Some(amount) = &found.unreadable {
@@ -35,34 +36,22 @@ pub(super) fn verdict(found: &Evidence, stripes: &Stripes, labels: &BTreeMap<Nod
     }
     match found.spare {
         _ if stripes.silent == stripes.members => unknown("no machine answers", BRING_BACK),
-        Some(..0) => {
-            unknown("so many machines have just gone or restarted that some data may be unreadable", BRING_BACK)
-        }
-        _ if found.doubtful && found.away.is_empty() => unknown(
-            "some data cannot be read: its upload was interrupted, or too many of its pieces are lost",
-            "'potluck check' tells whether files are affected. If none are, 'potluck prune' removes it.",
-        ),
-        _ if found.doubtful => unknown(
-            "some data cannot be read: its upload was interrupted, or it lies on machines that are away",
-            "Bring machines back to know. 'potluck check' tells whether files are affected.",
-        ),
         _ if !found.hiding.is_empty() => unknown(
             &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
             "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each vault.",
         ),
+        Some(..0) => {
+            unknown("so many machines have just gone or restarted that some data may be unreadable", BRING_BACK)
+        }
         // "Not known yet" would end with code 0, and so be better than Careful.
-        Some(0) if found.alarmed => {
+        Some(0) if found.is_counting => {
             unknown("machines have just found each other, and some data may be unreadable", "Ask again in a moment.")
         }
         Some(0) => case.thin(0),
-        _ if found.emptied => unknown(
-            "the remaining machines hold nothing, and data may have gone with the lost ones",
-            "'potluck check' tells whether files are affected.",
-        ),
-        _ if found.counting => Verdict::pending("the machines are still counting what they hold"),
-        Some(1) if found.is_thin() => case.thin(1),
+        _ if found.is_counting => Verdict::pending("the machines are still counting what they hold"),
+        Some(1) if cluster.is_thin(found) => case.thin(1),
         spare if case.is_shut() => careful(&case.shut(), &case.how_to_open(), spare),
-        spare if !found.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
+        spare if !cluster.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
         _ if stripes.malformed > 0 => careful("some data cannot be repaired", remedy(Reason::Malformed), None),
         Some(spare) => case.safe(spare),
         None => said(Answer::Yes, "Yes. Nothing is stored yet.".into(), None, None),
@@ -77,10 +66,8 @@ fn said(answer: Answer, text: String, advice: Option<&str>, spare: Option<i64>) 
 impl Case<'_> {
     fn unreadable(&self, amount: &Amount) -> Verdict {
         let (found, needed) = (self.found, self.found.needed as usize);
-        // Where the holders are not known, any absent machine may be one.
-        let awaited =
-            if found.awaited.is_empty() { found.away.clone() } else { found.awaited.iter().copied().collect() };
-        let (names, verb) = (self.names(&awaited), if needed == 1 { "is" } else { "are" });
+        let awaited = &found.awaited;
+        let (names, verb) = (self.names(awaited), if needed == 1 { "is" } else { "are" });
         let bring = "Bring machines back. 'potluck check' names the files.";
         let (until, advice) = if awaited.len() < needed {
             (", as too many of its pieces are lost".into(), "'potluck check' names the files: back them up again.")
@@ -89,24 +76,25 @@ impl Case<'_> {
         } else {
             (format!(" until at least {} of these machines {verb} back: {names}", number(needed)), bring)
         };
-        let text = format!("No: {} cannot be read{until}.{}", self.amount(amount), self.caveat());
+        let text =
+            format!("No: {} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
         said(Answer::No, text, Some(advice), Some(0))
     }
 
     fn thin(&self, spare: i64) -> Verdict {
         let amount = self.amount(&self.found.weakest);
         // A machine that is away may still have the rest.
-        let fate = if self.found.away.is_empty() { "may be lost" } else { "cannot be read" };
+        let fate = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
             0 => format!("if one more machine fails, {amount} {fate}"),
             _ => format!("one more machine may fail, after that {amount} {fate}"),
         };
-        let advice = match (self.found.stuck, self.repair()) {
+        let advice = match (self.cluster.stuck, self.repair()) {
             _ if self.is_shut() => self.how_to_open(),
             (Some(reason), _) => self.remedy(reason).into(),
             (None, Some(repair)) => format!("Keep the machines on while {repair}."),
-            (None, None) if !self.found.away.is_empty() => BRING_BACK.into(),
-            (None, None) if self.stripes.queued > 0 || !self.found.replaced.is_empty() => {
+            (None, None) if !self.cluster.away.is_empty() => BRING_BACK.into(),
+            (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
                 "Keep the machines on, so that repair can begin.".into()
             }
             (None, None) if self.stripes.members == 1 => {
@@ -114,19 +102,21 @@ impl Case<'_> {
                  --prune' spreads the older data."
                     .into()
             }
-            (None, None) => "It may be another member's data. Its owner should run 'potluck vault recode --prune'. If \
-                             that changes nothing, add machines first."
-                .into(),
+            (None, None) => {
+                "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first."
+                    .into()
+            }
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
         let shut = if self.is_shut() { format!(" Also, {SHUT}.") } else { String::new() };
-        said(Answer::Careful, format!("Careful: {risk}.{away}{shut}{}", self.caveat()), Some(&advice), Some(spare))
+        let text = format!("Careful: {risk}.{}{away}{shut}{}", self.owners(&self.found.weakest), self.caveat());
+        said(Answer::Careful, text, Some(&advice), Some(spare))
     }
 
     fn safe(&self, spare: i64) -> Verdict {
-        let yes = match (self.found.stuck, self.repair()) {
+        let yes = match (self.cluster.stuck, self.repair()) {
             // All machines have a shard: one has left a stripe that was as wide as the cluster.
-            (Some(Reason::TooFewNodes), _) if self.found.away.is_empty() => "Yes".into(),
+            (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => "Yes".into(),
             (Some(_), _) => "Yes, but repair cannot go on".into(),
             (None, Some(repair)) => format!("Yes, and {repair}"),
             (None, None) => "Yes".into(),
@@ -135,24 +125,18 @@ impl Case<'_> {
             Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
             None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
         };
-        let advice = self
-            .found
-            .stuck
-            .map(|reason| self.remedy(reason))
-            .or(self.found.unproven.then_some(UNPROVEN))
-            .map(String::from);
-        let advice = advice.or_else(|| self.one_entrance());
+        let advice = self.cluster.stuck.map(|reason| self.remedy(reason).into()).or_else(|| self.one_entrance());
         said(Answer::Yes, text + &self.zones(), advice.as_deref(), Some(spare))
     }
 
     /// What helps repair. While every machine is up, none can be brought back.
     fn remedy(&self, reason: Reason) -> &'static str {
         match reason {
-            Reason::TooFewShards if self.found.away.is_empty() => "'potluck check' tells whether files are affected.",
-            Reason::TooFewNodes if self.found.away.is_empty() => {
+            Reason::TooFewShards if self.cluster.away.is_empty() => "'potluck check' tells whether files are affected.",
+            Reason::TooFewNodes if self.cluster.away.is_empty() => {
                 "Some data has more pieces than there are machines: add one."
             }
-            Reason::CutOff if self.found.away.is_empty() => "Some machines miss each other: check the network.",
+            Reason::CutOff if self.cluster.away.is_empty() => "Some machines miss each other: check the network.",
             _ => remedy(reason),
         }
     }
@@ -169,7 +153,7 @@ impl Case<'_> {
     }
 
     fn is_shut(&self) -> bool {
-        matches!(self.found.entrances, Entrances::Shut(_))
+        matches!(self.cluster.entrances, Entrances::Shut(_))
     }
 
     fn shut(&self) -> String {
@@ -179,7 +163,7 @@ impl Case<'_> {
 
     fn how_to_open(&self) -> String {
         let open = "open a port for another machine: 'potluck node doctor' says how.";
-        match &self.found.entrances {
+        match &self.cluster.entrances {
             Entrances::Shut(absent) if !absent.is_empty() => format!("Bring {} back, or {open}", self.names(absent)),
             _ => "Open a port for a machine: 'potluck node doctor' says how.".into(),
         }
@@ -187,42 +171,37 @@ impl Case<'_> {
 
     /// A warning if one machine's failure would keep everybody out.
     fn one_entrance(&self) -> Option<String> {
-        let Entrances::One(node) = self.found.entrances else { return None };
+        let Entrances::One(node) = self.cluster.entrances else { return None };
         Some(format!(
             "Only {} can be reached from outside: while it is away, a machine that starts cannot find the others. Open \
              a port for a second machine: 'potluck node doctor' says how.",
-            self.names(&[node])
+            self.names([&node])
         ))
     }
 
     fn repair(&self) -> Option<String> {
-        let replaced: Vec<NodeId> = self.found.replaced.iter().copied().collect();
+        let replaced = &self.cluster.replaced;
         let what = match replaced.len() {
             0 => "is missing".into(),
-            1 => format!("was on the disk of {}", self.names(&replaced)),
-            _ => format!("was on the disks of {}", self.names(&replaced)),
+            1 => format!("was on the disk of {}", self.names(replaced)),
+            _ => format!("was on the disks of {}", self.names(replaced)),
         };
-        let left = match self.stripes.repairing_ms.div_ceil(60_000) {
-            0 => return None,
-            minutes @ 1..120 => format!(": {} left", many(minutes, "minute", "minutes")),
-            minutes @ 120..2880 => format!(": {} hours left", minutes.div_ceil(60)),
-            minutes => format!(": {} days left", minutes.div_ceil(1440)),
-        };
-        Some(format!("repair puts back what {what}{left}"))
+        let left_ms = self.stripes.repairing_ms;
+        (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", time(left_ms)))
     }
 
     fn away(&self) -> Option<String> {
-        match self.found.away.len() {
+        match self.cluster.away.len() {
             0 => None,
-            1 => Some(format!("The machine {} is away", self.names(&self.found.away))),
-            2..=NAMED => Some(format!("The machines {} are away", self.names(&self.found.away))),
+            1 => Some(format!("The machine {} is away", self.names(&self.cluster.away))),
+            2..=NAMED => Some(format!("The machines {} are away", self.names(&self.cluster.away))),
             away => Some(format!("{away} of {} machines are away", self.stripes.members)),
         }
     }
 
     /// A sentence about what cannot be seen from here, if anything.
     fn caveat(&self) -> String {
-        match (self.found.majority, self.found.hiding.is_empty()) {
+        match (self.cluster.majority, self.found.hiding.is_empty()) {
             (true, true) => String::new(),
             (false, true) => format!(" From here, {}.", self.minority()),
             (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
@@ -237,7 +216,7 @@ impl Case<'_> {
     fn amount(&self, amount: &Amount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
-            bytes if self.found.understated => format!("about {} or more", rough(bytes)),
+            bytes if self.found.is_understated => format!("about {} or more", rough(bytes)),
             bytes => rough(bytes),
         };
         match amount.vaults.len() {
@@ -246,9 +225,37 @@ impl Case<'_> {
         }
     }
 
-    fn names(&self, nodes: &[NodeId]) -> String {
-        let label = |node: &NodeId| self.labels.get(node).cloned().unwrap_or_else(|| node.short());
-        list(nodes.iter().map(label).collect())
+    /// A sentence about whose data this is, if there is more than one vault.
+    fn owners(&self, amount: &Amount) -> String {
+        let table = self.cluster.table;
+        let owner = |vault: &VaultId| match table.owner_name(vault) {
+            Some(name) => name.escape_debug().to_string(),
+            None => format!("the vault {}", vault.short()),
+        };
+        let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
+        if owners.is_empty() || table.vaults().count() == 1 {
+            return String::new();
+        }
+        format!(" It belongs to {}.", list(owners.into_iter().collect()))
+    }
+
+    /// A sentence about the age of the last complete count, unless that is recent or there was none.
+    fn last_count(&self) -> String {
+        let age = self.cluster.complete_age_ms.filter(|ms| *ms >= 60_000);
+        age.map(|ms| format!(" The last complete count was {} ago.", time(ms))).unwrap_or_default()
+    }
+
+    fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+        let label = |node: &NodeId| self.cluster.labels.get(node).cloned().unwrap_or_else(|| node.short());
+        list(nodes.into_iter().map(label).collect())
+    }
+}
+
+fn time(ms: u64) -> String {
+    match ms.div_ceil(60_000) {
+        minutes @ ..120 => many(minutes, "minute", "minutes"),
+        minutes @ 120..2880 => format!("{} hours", minutes.div_ceil(60)),
+        minutes => format!("{} days", minutes.div_ceil(1440)),
     }
 }
 

@@ -13,6 +13,7 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
 use potluck_proto::short;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::{self, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
@@ -131,7 +132,6 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         }
         cluster.kill(3).await;
         cluster.kill(2).await;
-        // The answer is unknown until gossip has given up both nodes, one after the other.
         let unreadable = "of one vault cannot be read until at least one of these machines is back";
         says_within(seconds(20), &cluster, 0, unreadable, &["yes"]).await;
         tokio::time::sleep(seconds(15)).await;
@@ -168,12 +168,8 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
         tokio::time::sleep(seconds(120)).await;
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips[..4], &ips[4..]);
-        assert_eq!(says(&cluster, 4, "Not known: so many machines have just gone", &["yes"]).await["majority"], false);
-        // A lone node's gossip gives up its peers one by one. Only then does it know what cannot be read.
-        cluster
-            .until("it is alone", seconds(60), |it| it.node(4).unwrap().core().status().members_up == 1)
-            .await
-            .unwrap();
+        // The page serves one result for seven seconds.
+        tokio::time::sleep(seconds(7)).await;
         assert_eq!(says(&cluster, 4, "From here, only 1 of 5 machines", &["yes"]).await["majority"], false);
         assert_eq!(says(&cluster, 1, "is away; one more may fail.", &["no", "careful"]).await["majority"], true);
     });
@@ -181,21 +177,36 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
 
 #[test]
 fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
-    for dead in [3, 4] {
+    // A program up to 0.2 does not name the stripes of its head.
+    for (dead, enrolls) in [(3, true), (4, true), (3, false), (4, false)] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
             let (mut cluster, mut writer) = ready(network, 9).await;
-            store(&mut writer, 1).await;
+            let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();
             let (holders, others): (Vec<usize>, Vec<usize>) =
                 (0..9).partition(|at| cluster.store(*at).usage().shards > 0);
             for number in &holders[..dead] {
                 cluster.kill(*number).await;
             }
-            for second in 0..45 {
+            let stripes = Vec::from_iter(
+                enrolls.then(|| wire::Enrolled { stripe: stripe.0.to_vec().into(), ..Default::default() }),
+            );
+            let head = wire::WriteHead {
+                vault: writer.device.vault().0.to_vec().into(),
+                enrolls,
+                stripes,
+                ..Default::default()
+            };
+            for (from, to) in others.iter().zip(others.iter().cycle().skip(1)) {
+                let core = cluster.node(*from).unwrap().core();
+                let (peer, call) =
+                    (core.membership.view().peer(&cluster.id(*to)).unwrap(), request::Kind::WriteHead(head.clone()));
+                // The stripes count, whatever becomes of the head.
+                core.endpoint.call(&peer, call, Vec::new(), seconds(5)).await.unwrap_err();
+            }
+            for _ in 0..45 {
                 let verdict = &overview(&cluster, others[0]).await["verdict"];
-                let text = verdict["text"].as_str().unwrap();
-                let doubt = if second < 15 { "Not known" } else { "Not known: some data" };
-                // No is true as well, if some node has seen the stripe whole.
-                assert!(text.starts_with(doubt) || verdict["answer"] == "no", "seed {}: {verdict}", seed());
+                let is_unknown = !enrolls && verdict["text"].as_str().unwrap().starts_with("Not known: ");
+                assert!(is_unknown || verdict["answer"] == "no", "seed {}: {verdict}", seed());
                 tokio::time::sleep(seconds(1)).await;
             }
         });

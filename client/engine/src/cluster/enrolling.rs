@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// Tells the replicas that these stripes outlive `sweep`, which has taken them off the rolls.
+    /// Tells the replicas that these stripes outlive `sweep`, which has taken them off their lists.
     pub(crate) async fn enroll_held(&self, vault: VaultId, stripes: &[StripeId], sweep: u64) {
         for some in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.members().view().head_list(&vault).members().collect();

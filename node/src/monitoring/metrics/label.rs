@@ -159,6 +159,8 @@ labels! {
         ExchangeHeads = "exchange_heads",
         /// Stripes are listed as acknowledged.
         Enroll = "enroll",
+        /// A replica follows what a node holds.
+        Holdings = "holdings",
         /// A device asks for help with a stripe.
         Spread = "spread",
         /// A newer sweep is announced.
@@ -207,6 +209,7 @@ impl Call {
             Some(Kind::ReadHeads(_)) => Self::ReadHeads,
             Some(Kind::WriteHead(_)) => Self::WriteHead,
             Some(Kind::Enroll(_)) => Self::Enroll,
+            Some(Kind::Holdings(_) | Kind::HoldingsChanged(_)) => Self::Holdings,
             Some(Kind::Spread(_)) => Self::Spread,
             Some(Kind::ExchangeHeads(_)) => Self::ExchangeHeads,
             Some(Kind::FollowSweep(_)) => Self::FollowSweep,

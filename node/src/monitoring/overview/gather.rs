@@ -44,8 +44,8 @@ const ASKED_AT_ONCE: usize = 128;
 const SETTLING: Duration = Duration::from_secs(30);
 
 /// A longer reply counts as silence. Lists of nodes add the second figure for each known node.
-const REPLY_BYTES: usize = 64_000;
-const REPLY_BYTES_A_NODE: usize = 128;
+const REPLY_BYTES: usize = 256_000;
+const REPLY_BYTES_A_NODE: usize = 256;
 
 /// What members said before, which still matters while they are silent.
 #[derive(Default)]
@@ -90,6 +90,7 @@ impl Core {
             None => Memory::default().judge(self.membership.view(), &[], Instant::now() - self.uptime()),
         };
         old.overview.verdict = Verdict::pending("this node is asking the other machines");
+        old.by_vault.values_mut().for_each(|verdict| verdict.clone_from(&old.overview.verdict));
         old.overview.majority = self.membership.view().majority();
         Arc::new(old)
     }
@@ -127,12 +128,13 @@ impl Memory {
         }
         let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
         let overview = Overview::of(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
+        let by_vault = Overview::by_vault(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
         let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = Planner::of(&view.table).scheme();
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
         let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
         let shares = Shares::of(&view.table, &Disks::of(&view.table, scheme), books);
-        Gathered { overview, planned, shares, pages: self.pages.clone(), view, at }
+        Gathered { overview, by_vault, planned, shares, pages: self.pages.clone(), view, at }
     }
 }
 

@@ -27,7 +27,13 @@ impl Core {
         });
         let vaults = overview.vaults.iter().map(|vault| {
             let (id, member) = (vault.vault.to_string(), last.view.table.owner_name(&vault.vault));
-            json!({ "vault": id, "member": member, "used_bytes": vault.used_bytes, "quota_bytes": vault.quota_bytes })
+            json!({
+                "vault": id,
+                "member": member,
+                "used_bytes": vault.used_bytes,
+                "quota_bytes": vault.quota_bytes,
+                "verdict": last.by_vault.get(&vault.vault),
+            })
         });
         let members = overview.members.iter().map(|member| {
             json!({

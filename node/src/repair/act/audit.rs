@@ -89,8 +89,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                     let first = census.live.keys().next() == Some(&view.me);
                     // No put with fewer shards is acknowledged.
                     let is_enough = census.live.len() >= census.scheme.degraded_minimum();
-                    // The roll tells of an acknowledgement, which is no proof.
-                    if census.complete && !(first && is_enough && core.rolls.has(census.vault, &stripe)) {
+                    // The inventory tells of an acknowledgement, which is no proof.
+                    if census.complete && !(first && is_enough && core.inventory.lists(census.vault, &stripe)) {
                         challenge::mark_complete(&core, stripe).await;
                     } else if is_enough && (first || rng.random_ratio(1, DISTRUST)) {
                         let mine = census.live.get(&view.me).cloned().unwrap_or_default();

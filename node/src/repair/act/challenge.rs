@@ -118,7 +118,7 @@ pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
     if let Err(error) = marked.await.map_err(StoreError::Io).flatten() {
         tracing::error!(%error, "a stripe cannot be marked complete");
     }
-    core.rolls.stir();
+    core.inventory.own.nominate([stripe]);
 }
 
 /// Timeout for a call about one shard, not counting the transfer of its bytes.

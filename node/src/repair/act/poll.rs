@@ -34,7 +34,7 @@ pub(crate) async fn ask(
         let held = core.held(stripe);
         let Some(mut census) = Census::new(view.me, &held, core.is_on_its_way_out(stripe, &held)) else { continue };
         if !census.complete {
-            census.claim = claim(core, view, stripe, census.vault);
+            census.claim = claim(core, view, census.vault);
         }
         let nodes = whom(stripe, census.scheme);
         nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
@@ -45,13 +45,14 @@ pub(crate) async fn ask(
     answers
 }
 
-/// What this node knows of the claim to a stripe that is not on its vault's roll.
-fn claim(core: &Core, view: &View, stripe: &StripeId, vault: VaultTag) -> Claim {
+/// What this node knows of the claim to a stripe that its inventory does not list.
+fn claim(core: &Core, view: &View, vault: VaultTag) -> Claim {
     let mut vaults = view.table.vaults().map(|cert| cert.vault());
-    match vaults.find(|id| VaultTag::from(id) == vault) {
-        _ if core.rolls.is_unclaimed(stripe) => Claim::Pending,
-        Some(vault) if view.head_list(&vault).contains(&view.me) => Claim::Unheard,
-        _ => Claim::Unknown,
+    let vault = vaults.find(|id| VaultTag::from(id) == vault);
+    match vault.filter(|vault| view.head_list(vault).contains(&view.me)) {
+        Some(_) if core.inventory.lists_all(view) => Claim::Pending,
+        Some(_) => Claim::Unheard,
+        None => Claim::Unknown,
     }
 }
 

@@ -3,8 +3,9 @@
 //! Repairs go in short steps, so news is heard soon however long the queue is. Everything is idempotent: a step that is
 //! cut short or run twice does no harm.
 
+mod meanwhile;
+mod pass;
 mod rebalance;
-mod recount;
 mod shedding;
 
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use self::pass::{Passed, inventoried, trusts_inventory};
 use self::shedding::Shedding;
-use super::{challenge, departure, notify, poll, rebuild};
+use super::{challenge, notify, poll, rebuild};
 use crate::core::Core;
 use crate::monitoring::metrics::label::Loop;
 use crate::repair::decide::agenda::{BATCH, Cause};
 use crate::repair::decide::budget::repair_cost;
 use crate::repair::decide::census::{NodesByStripe, live_indices};
-use crate::repair::decide::counts::Counts;
 use crate::repair::decide::ledger::{Ledger, Outcome};
 use crate::repair::decide::moves::Assessed;
 pub use crate::repair::decide::moves::STEADY_AFTER;
@@ -36,14 +37,14 @@ const REPAIR_STEP: Duration = Duration::from_secs(4);
 /// How long changes of the view are gathered before the pass that they call for.
 const GATHER: Duration = Duration::from_millis(500);
 
-/// How long the notices of others' repairs are gathered before a count takes them in.
+/// How long the notices of others' repairs are gathered before a look takes them in.
 const MOVES_GATHERED: Duration = Duration::from_secs(10);
 
 const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
 
 enum Work {
     Pass,
-    Count,
+    CatchUp,
     Agenda,
     Repair,
 }
@@ -54,10 +55,11 @@ struct Survey<'a> {
     shedding: Shedding,
     /// When the last repair step ended.
     repaired: Instant,
-    /// No count is made out of turn before this time.
-    next_count: Instant,
-    /// A caller or an alert has asked for a count during other work.
-    is_count_wanted: bool,
+    /// No figures are published out of turn before this time.
+    next_update: Instant,
+    passed: Option<Passed>,
+    /// Some shard has been placed or moved since the last pass began.
+    has_moved: bool,
 }
 
 /// Surveys and repairs until `stop` is set.
@@ -68,8 +70,9 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         ledger,
         shedding: Shedding::default(),
         repaired: now,
-        next_count: now,
-        is_count_wanted: false,
+        next_update: now,
+        passed: None,
+        has_moved: false,
     };
     tokio::select! {
         biased;
@@ -84,10 +87,10 @@ impl<'a> Survey<'a> {
         LOOPS.into_iter().for_each(|which| core.metrics.loop_started(which, core.uptime()));
         let (mut views, mut view) = (core.membership.watch(), core.membership.view());
         let mut next_pass = Instant::now() + GATHER;
-        let (mut soonest_pass, mut count_due) = (next_pass, None);
+        let (mut soonest_pass, mut catch_up_due) = (next_pass, None);
         loop {
-            if std::mem::take(&mut self.is_count_wanted) {
-                count_due = Some(self.next_count);
+            if self.has_moved && self.ledger.wants_more() {
+                next_pass = next_pass.min(Instant::now() + GATHER);
             }
             let work = tokio::select! {
                 biased;
@@ -97,20 +100,20 @@ impl<'a> Survey<'a> {
                     if self.ledger.is_pressing(&at, &view) {
                         next_pass = next_pass.min(at.now + GATHER);
                     } else if view.up != at.view.up {
-                        count_due = self.sooner(count_due, GATHER);
+                        catch_up_due = self.sooner(catch_up_due, GATHER);
                     }
                     view = at.view;
                     continue;
                 }
-                () = core.overview.count_wanted.notified() => {
+                () = core.repair.pass_wanted.notified() => {
                     next_pass = next_pass.min(soonest_pass);
                     continue;
                 }
                 () = core.alerts.move_reported.notified(), if self.ledger.has_short() => {
-                    count_due = self.sooner(count_due, MOVES_GATHERED);
+                    catch_up_due = self.sooner(catch_up_due, MOVES_GATHERED);
                     continue;
                 }
-                () = sleep_until(count_due.unwrap_or(next_pass)) => Work::Count,
+                () = sleep_until(catch_up_due.unwrap_or(next_pass)) => Work::CatchUp,
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
                 () = core.alerts.wait() => Work::Agenda,
                 () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
@@ -118,14 +121,14 @@ impl<'a> Survey<'a> {
             let began = Instant::now();
             match work {
                 Work::Pass => {
-                    (view, count_due) = (core.membership.view(), None);
+                    (view, catch_up_due, self.has_moved) = (core.membership.view(), None, false);
                     self.pass().await;
                     core.metrics.surveyed(core.uptime());
                     soonest_pass = Instant::now() + self.pause();
-                    next_pass = Instant::now() + core.config.survey_interval;
+                    next_pass = Instant::now() + core.config.survey_interval.max(self.pause());
                 }
-                Work::Count => {
-                    count_due = None;
+                Work::CatchUp => {
+                    catch_up_due = None;
                     self.catch_up().await;
                 }
                 Work::Agenda => self.work_agenda().await,
@@ -135,46 +138,21 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The time of a count that is wanted `within` so long, unless one is `due` earlier.
+    /// The time of a catching up that is wanted `within` so long, unless one is `due` earlier.
     fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
-        due.into_iter().chain([self.next_count.max(Instant::now() + within)]).min()
-    }
-
-    /// Visits every stripe held here, and publishes how they stand.
-    async fn pass(&mut self) {
-        let at = self.follow().await;
-        let (core, ledger) = (self.core, &mut self.ledger);
-        let resume = ledger.resume();
-        if ledger.begin_pass(&at) {
-            self.shedding.retry_now();
-        }
-        // From where the last pass ran out of room to the end, then from the beginning to there.
-        for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
-            loop {
-                let mut stripes = core.store.stripes(after, BATCH);
-                stripes.retain(|stripe| until.is_none_or(|until| *stripe <= until));
-                let Some(last) = stripes.last() else { break };
-                after = Some(*last);
-                let wanted = stripes.into_iter().filter(|stripe| !core.sweeps.has_condemned(stripe));
-                wanted.for_each(|stripe| ledger.visit(&at, stripe));
-                tokio::task::yield_now().await;
-            }
-        }
-        self.work_agenda().await;
-        self.look_at_acknowledged().await;
-        let counts =
-            self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
-        core.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, at.view.up.keys().copied().collect());
-        self.recount(false).await;
-        self.shed().await;
-        departure::finish(core).await;
+        due.into_iter().chain([self.next_update.max(Instant::now() + within)]).min()
     }
 
     /// Tells the ledger which nodes are up and which shards have moved, and asks returned nodes for their lineage.
     async fn follow(&mut self) -> Situation<'a> {
         let (core, at) = (self.core, self.core.situation());
-        let back = self.ledger.follow(&at, core.alerts.take_moved());
+        for node in core.inventory.holders().into_iter().filter(|_| trusts_inventory(core)) {
+            let generation = at.view.table.record(&node).map(|record| record.generation);
+            self.ledger.locations.meet(node, || core.scores.away_since(&node, generation, at.now));
+        }
+        self.ledger.set_unheard(core.inventory.unheard(&at.view));
+        let mut back = self.ledger.follow(&at, core.alerts.take_moved());
+        back.retain(|node| *node != at.view.me);
         self.ledger.heard(&at, at.view.me, &core.store.lineage());
         let mut replies = poll::ask_each(core, &at.view, back.into_iter().map(|node| (node, Vec::new())));
         while let Some((node, _, reply)) = replies.next().await {
@@ -194,7 +172,7 @@ impl<'a> Survey<'a> {
                 return;
             }
             let found = self.look(&stripes, cause).await;
-            self.recount_if_due(cause == Cause::Loss).await;
+            self.publish_if_due();
             self.repair().await;
             self.rebalance(&found, cause).await;
             // Alerts do not follow each other, or a stream of them would keep the pass from ending.
@@ -221,6 +199,13 @@ impl<'a> Survey<'a> {
         let at = core.situation();
         ledger.follow(&at, core.alerts.take_moved());
         let wanted: Vec<_> = stripes.iter().filter(|stripe| !core.sweeps.has_condemned(stripe)).copied().collect();
+        for stripe in wanted.iter().filter(|_| trusts_inventory(core)) {
+            if ledger.locations.scheme(stripe).is_none()
+                && let Some(known) = inventoried(core, &at.view, *stripe, &core.store.held(stripe))
+            {
+                ledger.remember(&at, known, false);
+            }
+        }
         let mut answers =
             poll::ask(core, &at.view, &wanted, |stripe, scheme| ledger.whom(&at, stripe, scheme, cause)).await;
         if cause.searches() {
@@ -238,13 +223,13 @@ impl<'a> Survey<'a> {
         let core = self.core;
         let stripes = self.ledger.queue.take(core.config.background_budget * REPAIR_STEP.as_secs());
         if !stripes.is_empty() {
-            let (began, pauses, mut bytes) = (Instant::now(), core.overview.pauses.load(Ordering::Relaxed), 0);
+            let (began, pauses, mut bytes) = (Instant::now(), core.repair.pauses.load(Ordering::Relaxed), 0);
             let (found, mut moved) = (self.look(&stripes, Cause::Repair).await, NodesByStripe::new());
             self.ledger.moves(&core.situation(), &found, Cause::Repair, false);
             for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
                 core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }
-            for (stripe, outcome, changed) in self.counting(rebuild::carry_out(core, &found)).await {
+            for (stripe, outcome, changed) in self.heeding(rebuild::carry_out(core, &found)).await {
                 if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
                     core.metrics.repair_seconds.observe(took.as_secs_f64());
                 }
@@ -255,10 +240,12 @@ impl<'a> Survey<'a> {
                 moved.insert(stripe, changed);
             }
             core.metrics.repair_queue.set(self.ledger.backlog() as i64);
+            self.has_moved |= moved.values().any(|changed| !changed.is_empty());
             notify::moved(core, &mut self.ledger, &found, moved).await;
+            self.publish_if_due();
             // A failure or a user's pause says nothing about the lines.
-            if bytes > 0 && core.overview.pauses.load(Ordering::Relaxed) == pauses {
-                core.overview.repair_speed.lock().add(bytes, began.elapsed());
+            if bytes > 0 && core.repair.pauses.load(Ordering::Relaxed) == pauses {
+                core.repair.speed.lock().add(bytes, began.elapsed());
             }
         }
         self.repaired = Instant::now();
@@ -269,7 +256,7 @@ impl<'a> Survey<'a> {
         if self.repaired.elapsed() >= REPAIR_STEP {
             self.repair().await;
         }
-        self.recount_if_due(false).await;
+        self.publish_if_due();
         self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
     }
 }

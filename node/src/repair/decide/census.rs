@@ -49,9 +49,9 @@ impl Answers {
 /// What is known of a head that needs a stripe which is not complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// There is none yet: the stripe's writer has promised to name it, and has not.
+    /// There is none yet: this node lists every acknowledged stripe, and not this one.
     Pending,
-    /// This node keeps the vault's roll, and has heard of none.
+    /// This node keeps the vault's inventory, and has heard of none. It may have missed one.
     Unheard,
     /// This node would not hear of one.
     Unknown,
@@ -66,7 +66,7 @@ pub struct Census {
     pub(crate) vault: VaultTag,
     /// The cluster's key has ended the vault.
     pub(crate) is_ending: bool,
-    /// Some holder has once seen k shards proved, or has the stripe on its roll.
+    /// Some holder has once seen k shards proved, or lists the stripe.
     pub(crate) complete: bool,
     pub(crate) claim: Claim,
     pub(crate) live: Indices,

@@ -1,10 +1,12 @@
 //! What repair remembers, and what it decides from that: which stripes to ask about, whom to ask, and what to rebuild.
 //!
 //! A [`Situation`] and peers' answers go in; an agenda, a queue and plans come out. The ledger sends nothing and
-//! reads no clock. This file picks the stripes in a *pass* over all that the node holds; `assess` judges the answers.
+//! reads no clock. This file picks the stripes in a *pass* over all that the node holds; `window` spares it those that
+//! the inventory shows to be sound, and `assess` judges the answers.
 
 mod assess;
 mod margin;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,21 +14,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::ring::Ring;
+use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
 
 pub use self::assess::Outcome;
 use self::assess::Shortage;
 pub use self::margin::{Margin, Share};
+pub(crate) use self::window::Inventoried;
+use self::window::Window;
 use super::agenda::{Agenda, BATCH, Cause};
-use super::census::{Answers, NodesByStripe};
+use super::census::{Answers, NodesByStripe, live_indices};
 use super::counts::Counts;
 use super::locations::{Judgement, Locations};
 use super::moves::Assessed;
 use super::plan::{Condition, Surplus};
+use super::progress::Progress;
 use super::queue::Queue;
 use super::refresh::Refresh;
 use super::situation::Situation;
 use crate::membership::View;
+use crate::store::Held;
 
 /// Most stripes that one pass asks about. The next pass resumes behind them.
 pub const ASKED_A_PASS: usize = 16 * BATCH;
@@ -54,6 +62,7 @@ pub struct Ledger {
     arrivals: BTreeSet<NodeId>,
     /// At most so many stripes still wait for their first look with that ring.
     behind: usize,
+    window: Window,
     pass: Pass,
 }
 
@@ -84,6 +93,7 @@ impl Ledger {
             ring: None,
             arrivals: BTreeSet::new(),
             behind: 0,
+            window: Window::default(),
             pass: Pass::default(),
         }
     }
@@ -108,7 +118,52 @@ impl Ledger {
     /// Whether all stripes were looked at with this ring, and none waits for repair.
     #[must_use]
     pub fn is_settled(&self, view: &View) -> bool {
-        self.knows_ring(view) && self.behind == 0 && self.queue.is_empty()
+        self.knows_ring(view) && self.behind == 0 && self.queue.is_empty() && !self.window.has_left_out().0
+    }
+
+    /// Whether stripes wait for a place in the window, and the work in it is done.
+    pub(crate) fn wants_more(&self) -> bool {
+        self.window.has_left_out() != (false, false) && self.queue.is_empty()
+    }
+
+    /// Whether no stripe is to be asked about or repaired, unless something changes.
+    pub(crate) fn is_idle(&self, now: Instant) -> bool {
+        let has_backlog = self.pass.resume.is_some() || !self.queue.is_empty() || self.agenda.next().is_some();
+        let is_unsettled = self.pass.counts.unknown > 0 || self.locations.has_doubts();
+        !has_backlog && !is_unsettled && self.shortages.values().all(|shortage| shortage.recheck > now)
+    }
+
+    /// A batch of the short stripes that nodes have told of, or may have more of.
+    pub(crate) fn unsettled(&self, view: &View) -> Vec<StripeId> {
+        self.shortages.keys().filter(|stripe| self.is_unsettled(view, stripe)).take(BATCH).copied().collect()
+    }
+
+    /// How many stripes in the ledger lack shards.
+    pub(crate) fn short(&self) -> usize {
+        self.shortages.len()
+    }
+
+    /// The work that is left on a node with so many `shards`.
+    pub(crate) fn progress(&self, at: &Situation<'_>, shards: u64, is_interim: bool) -> Progress {
+        let (mut repairing_bytes, mut replaced) = (self.window.cost, BTreeSet::new());
+        let readable = self.shortages.iter().filter(|(_, it)| it.judgement.condition < Condition::Unreadable);
+        for (stripe, shortage) in readable {
+            repairing_bytes += if shortage.is_due() && !self.malformed.contains(stripe) { shortage.bytes } else { 0 };
+            let given_up = Vec::from_iter(self.locations.given_up(stripe, self.patience(at, stripe), at.now));
+            // The inventory does not say who had a shard that is gone.
+            if given_up.is_empty() && self.locations.gone(stripe) > 0 {
+                replaced.extend(&self.locations.losers);
+            }
+            replaced.extend(given_up);
+        }
+        let (repair_bytes, is_changing) = (self.repair_bytes(), self.has_short() || self.locations.has_doubts());
+        Progress { repair_bytes, repairing_bytes, replaced, is_changing, is_interim, shards, at: at.now }
+    }
+
+    /// The cost of the repairs that this node is first for, in bytes of the background budget.
+    #[must_use]
+    pub fn repair_bytes(&self) -> u64 {
+        self.window.cost + self.shortages.values().map(|shortage| shortage.bytes).sum::<u64>()
     }
 
     fn knows_ring(&self, view: &View) -> bool {
@@ -118,7 +173,7 @@ impl Ledger {
     /// The short stripes whose first holder is this node, so that each counts once in the cluster.
     #[must_use]
     pub fn backlog(&self) -> usize {
-        self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
+        self.window.short + self.shortages.values().filter(|shortage| shortage.judgement.first == self.view.me).count()
     }
 
     /// Whether any stripe lacked shards at its last look.
@@ -133,7 +188,7 @@ impl Ledger {
         self.shortages.contains_key(stripe)
     }
 
-    /// Whether a look at a stripe may change the margin: it is new, or holders that count for nothing may have shards.
+    /// Whether a look at a stripe may change its count: it is new, or holders that count for nothing may have shards.
     #[must_use]
     pub fn is_unsettled(&self, view: &View, stripe: &StripeId) -> bool {
         let Some(doubted) = self.locations.doubted(stripe) else { return true };
@@ -158,9 +213,9 @@ impl Ledger {
         self.locations.follow(&at.view.up, |node| at.view.gone(node) || excluded.contains(node), at.now)
     }
 
-    /// Takes in that this node has a live shard of a stripe. A read takes one out of the trash without a notice.
-    pub(crate) fn note_live(&mut self, at: &Situation<'_>, stripe: StripeId) {
-        if self.shortages.get(&stripe).is_some_and(|shortage| !shortage.was_live_here) {
+    /// Takes in this node's shards of a stripe. A read takes one out of the trash without a notice.
+    pub(crate) fn note_live(&mut self, at: &Situation<'_>, stripe: StripeId, held: &[Held]) {
+        if self.shortages.get(&stripe).is_some_and(|it| !it.was_live_here && live_indices(held).next().is_some()) {
             self.agenda.add(stripe, at.now, Cause::Search);
         }
     }
@@ -199,6 +254,7 @@ impl Ledger {
                 shortage.recheck = at.now;
             }
         }
+        self.window.begin(&at.view.me, !arrived.is_empty() || !gone.is_empty(), at.now);
         self.arrivals.extend(arrived);
         self.refresh.next(at.now, at.config.lost_after, at.config.survey_interval);
         (self.view, self.up, self.pass) = (at.view.clone(), up, Pass::default());
@@ -280,10 +336,18 @@ impl Ledger {
         if self.locations.len() > self.pass.held + self.pass.held / 8 + BATCH {
             self.locations.retain(held);
         }
-        let mut counts = Counts { malformed: self.malformed.len() as u64, ..self.pass.counts };
-        for shortage in self.shortages.values() {
-            shortage.lack.iter().for_each(|lack| counts.lacks(lack));
+        if self.shortages.keys().all(|stripe| self.locations.gone(stripe) == 0) {
+            self.locations.losers.clear();
         }
+        let (mut counts, mut own) =
+            (Counts { malformed: self.malformed.len() as u64, ..self.pass.counts }, Counts::default());
+        for lack in self.shortages.values().flat_map(|shortage| &shortage.lack) {
+            counts.lacks(lack);
+            own.lacks(lack);
+        }
+        let reasons =
+            Reason::ALL.into_iter().zip(own.short).filter(|(it, short)| *it != Reason::Away && short.stripes > 0);
+        self.window.set_reason(reasons.max_by_key(|(_, short)| short.stripes).map(|(reason, _)| reason));
         counts
     }
 
@@ -371,7 +435,7 @@ impl Ledger {
 }
 
 /// The peers that have started anew between two views. Gossip misses a quick restart, which may be on another disk.
-pub(crate) fn restarted(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
+fn restarted(before: &View, now: &View) -> impl Iterator<Item = NodeId> {
     let records = now.table.records().filter(|record| record.node() != now.me);
     let newer = records.filter(|record| before.table.record(&record.node()).is_some_and(|old| old.life < record.life));
     newer.map(|record| record.node())

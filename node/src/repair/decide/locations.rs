@@ -9,6 +9,8 @@
 //!
 //! This module uses no clock or network.
 
+mod recalled;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+pub(crate) use self::recalled::Recalled;
 use super::grace;
 use super::plan::Condition;
 use super::reason::Lack;
@@ -40,7 +43,8 @@ enum Standing {
 #[derive(Debug)]
 struct Holder {
     node: NodeId,
-    /// Identifies the disk's contents, and changes after a loss. `None` for a supposed holder.
+    /// Identifies the disk's contents, and changes after a loss. `None` for a supposed holder, and empty for one
+    /// that only the inventory has named.
     lineage: Option<Bytes>,
     /// The start of the uptime in which it reported that lineage.
     up_since: Instant,
@@ -105,6 +109,8 @@ pub struct Locations {
     stripes: BTreeMap<StripeId, Stripe>,
     /// For each stripe, the nodes whose shards may differ from the remembered ones.
     doubts: BTreeMap<StripeId, BTreeSet<NodeId>>,
+    /// The nodes that have lately lost their shards, or gone for good.
+    pub(super) losers: BTreeSet<NodeId>,
 }
 
 impl Locations {
@@ -132,6 +138,7 @@ impl Locations {
         for number in self.numbers.values() {
             let holder = &mut self.holders[usize::from(*number)];
             if gone(&holder.node) {
+                self.losers.extend((holder.standing != Standing::Lost).then_some(holder.node));
                 holder.standing = Standing::Lost;
                 continue;
             }
@@ -178,12 +185,17 @@ impl Locations {
     /// Records a node's lineage. Returns whether the node has lost its shards.
     pub fn heard(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let known = self.numbers.get(&node).copied();
+        if let Some(number) = known.filter(|_| !self.has_heard(&node)) {
+            self.restarted(&node, up_since);
+            self.holders[usize::from(number)].lineage = Some(lineage.clone());
+        }
         if let Some(holder) = known.map(|number| &mut self.holders[usize::from(number)]) {
             if holder.lineage.as_ref() == Some(lineage) {
                 (holder.up_since, holder.standing) = (up_since, Standing::There);
                 return false;
             }
             holder.standing = Standing::Lost;
+            self.losers.insert(node);
         }
         let lineage = Some(lineage.clone());
         let Some(number) = self.add(Holder { node, lineage, up_since, standing: Standing::There }) else { return true };
@@ -251,7 +263,7 @@ impl Locations {
     /// Whether a node has reported its lineage since this one started.
     #[must_use]
     pub fn has_heard(&self, node: &NodeId) -> bool {
-        self.numbers.contains_key(node)
+        self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
     }
 
     /// Assumes that an unclaimed index is on its home, which has been away `since` then and was never heard. That holds
@@ -281,6 +293,11 @@ impl Locations {
         if nodes.peek().is_some() && self.stripes.contains_key(&stripe) {
             self.doubts.entry(stripe).or_default().extend(nodes);
         }
+    }
+
+    /// Whether some stripe has nodes to be asked.
+    pub(super) fn has_doubts(&self) -> bool {
+        !self.doubts.is_empty()
     }
 
     /// The nodes to ask before a stripe's entry can be trusted again; `None` if it has no entry. They include holders

@@ -63,6 +63,16 @@ impl Assessed {
     }
 }
 
+/// Whether a look that found this `census` would move a local shard.
+pub(super) fn would_move(
+    at: &Situation<'_>,
+    up: &BTreeSet<NodeId>,
+    (stripe, census): (&StripeId, &Census),
+    is_full: bool,
+) -> bool {
+    !Placement { at: Situation { view: at.view.clone(), ..*at }, up, stripe, census }.rebalance(is_full).is_empty()
+}
+
 /// One stripe as a look has found it.
 pub(crate) struct Placement<'a> {
     at: Situation<'a>,

@@ -14,6 +14,11 @@ const REFRESH_PASSES: u32 = 10;
 /// The other holders check too, once in this many laps.
 const OTHERS: u32 = 6;
 
+/// The time in which each stripe is refreshed once.
+pub(crate) fn period(lost_after: Duration, interval: Duration) -> Duration {
+    (lost_after / REFRESHES).max(interval * REFRESH_PASSES)
+}
+
 /// A window that slides over the stripe ids, one step per pass.
 #[derive(Default)]
 pub(super) struct Refresh {
@@ -28,7 +33,7 @@ pub(super) struct Refresh {
 impl Refresh {
     /// Advances the window for this pass.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
-        let all = (lost_after / REFRESHES).max(interval * REFRESH_PASSES);
+        let all = period(lost_after, interval);
         let passed = now.duration_since(*self.last.get_or_insert(now));
         let end = u32::from(self.at) + self.width;
         (self.at, self.laps) = (end as u16, self.laps.wrapping_add(end >> 16));

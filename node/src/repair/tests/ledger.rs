@@ -323,7 +323,7 @@ fn a_shard_that_has_left_the_trash_unannounced_is_counted() {
     answers.stripes.get_mut(&STRIPE).unwrap().live.remove(&world.view.me);
     ledger.assess(&world.at(), Cause::Search, answers);
     assert!(ledger.is_short(&STRIPE));
-    ledger.note_live(&world.at(), STRIPE);
+    ledger.note_live(&world.at(), STRIPE, &[world.mine()]);
     world.pass(&mut ledger);
     assert!(!ledger.is_short(&STRIPE));
 }

@@ -5,14 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
+use std::sync::Arc;
 
 use potluck_proto::blocks::{VALUE_LEN, block_count};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::Scheme;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
 
+use super::changes::{Change, Changes};
 use super::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
 use super::pages::{Pages, Row};
 use crate::store::{Held, ShardKey, ShardState, Usage, VaultTag};
+
+/// Stripes in order, each with at least one shard.
+pub(crate) type Page = Vec<(StripeId, SmallVec<[Held; 1]>)>;
 
 /// Where a record is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -144,6 +151,11 @@ impl Shard {
         self.flags & UNREADABLE == 0
     }
 
+    /// The newest sweep that was named for it, if it is live and readable.
+    fn live_since(&self) -> Option<u32> {
+        (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.touched)
+    }
+
     /// `since_ms` looks up when the shard was trashed.
     fn unpack(&self, since_ms: impl FnOnce(&ShardKey) -> u64) -> Option<Entry> {
         let state = if self.flags & TRASHED == 0 {
@@ -263,6 +275,7 @@ pub struct Table {
     bytes: u64,
     /// Records of all segments, padding included.
     records: u64,
+    changes: Changes,
 }
 
 fn key_of(header: &RecordHeader) -> ShardKey {
@@ -328,7 +341,7 @@ impl Table {
             Kind::Delete => {
                 if let Some(entry) = self.entry(&key).filter(|entry| entry.generation <= header.generation) {
                     self.uncount(&key, &entry);
-                    self.shards.remove(&key);
+                    self.remove(&key);
                     self.bury(key, entry.generation, entry.place.segment);
                     self.uncertain.remove(&key);
                     self.doubted.remove(&key);
@@ -418,7 +431,25 @@ impl Table {
         if let ShardState::Trash { since_ms } = entry.held.state {
             self.trash.insert(key, since_ms);
         }
-        self.shards.insert(Shard::pack(key, &entry));
+        let shard = Shard::pack(key, &entry);
+        let before = self.shards.insert(shard).and_then(|before| before.live_since());
+        if before != shard.live_since() {
+            self.changes.push(Change { stripe: key.stripe, vault: shard.vault, is_loss: shard.live_since().is_none() });
+        }
+    }
+
+    fn remove(&mut self, key: &ShardKey) {
+        if let Some(shard) = self.shards.remove(key).filter(|shard| shard.live_since().is_some()) {
+            self.changes.push(Change { stripe: key.stripe, vault: shard.vault, is_loss: true });
+        }
+    }
+
+    pub(super) fn watch(&mut self, watcher: Arc<Notify>) {
+        self.changes = Changes::watched_by(watcher);
+    }
+
+    pub(crate) fn changes(&self) -> &Changes {
+        &self.changes
     }
 
     fn uncount(&mut self, key: &ShardKey, entry: &Entry) {
@@ -499,7 +530,7 @@ impl Table {
     pub fn forget(&mut self, key: ShardKey, place: Place) {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.place == place) {
             self.uncount(&key, &entry);
-            self.shards.remove(&key);
+            self.remove(&key);
             self.bury(key, entry.generation, entry.place.segment);
         }
     }
@@ -536,6 +567,26 @@ impl Table {
             }
         }
         stripes
+    }
+
+    /// The same, each with its readable shards.
+    pub(super) fn page(&self, after: Option<StripeId>, limit: usize) -> Page {
+        let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
+        let mut page = Page::new();
+        for shard in self.shards.from(from).filter(|shard| shard.is_readable()) {
+            let (Some(Entry { held, .. }), is_full) = (self.unpack(shard), page.len() == limit) else { continue };
+            match page.last_mut() {
+                Some((stripe, all)) if *stripe == shard.stripe => all.push(held),
+                _ if is_full => break,
+                _ => page.push((shard.stripe, [held].into())),
+            }
+        }
+        page
+    }
+
+    /// The stripes whose records are too old to name their vault.
+    pub(crate) fn untagged(&self) -> Vec<StripeId> {
+        self.shards.iter().filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
     }
 
     /// Up to `limit` shards after `after` that went to the trash at `since_ms` or before.

@@ -102,7 +102,8 @@ impl Vault {
     /// The items that a verdict answers for, if they were acknowledged by then. A loss beyond the promise, or older
     /// images of all that run, may have erased an item from every running machine. Then none of them can miss it.
     pub(super) fn wanted<'a>(&'a self, disks: &'a Disks, by: Instant) -> impl Iterator<Item = &'a Item> {
-        // A head may come back from a leaving node, or pass between two returns to images, without its stripes' roll.
+        // A head may come back from a leaving node, or pass between two returns to images, without the list of its
+        // stripes.
         let is_undone = |at| self.is_scarred && disks.forgotten.iter().any(|time| time.contains(at));
         let is_served =
             move |id| disks.heads.get(id).is_some_and(|head: &Head| head.is_served && !is_undone(&head.born));

@@ -150,7 +150,7 @@ fn a_loss_is_not_hidden_by_the_end_of_its_last_holder() {
             // The page serves one result for seven seconds.
             sleep(seconds(8)).await;
             cluster.kill(last).await;
-            assert_eq!(overview(&cluster, others[0]).await["verdict"]["answer"], "unknown");
+            assert_eq!(overview(&cluster, others[0]).await["verdict"]["answer"], "no");
             all_say(&cluster, "cannot be read").await;
         });
     }
@@ -164,8 +164,8 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
         wipe(&mut cluster, &holders).await;
         cluster.grow(10, 10).await.unwrap();
         all_say(&cluster, LOST).await;
-        let newcomer = cluster.node(9).unwrap().core().status().roll_call.unwrap();
-        assert!(newcomer.missing.is_some(), "{newcomer:?}");
+        let newcomer = cluster.node(9).unwrap().core().status().count.unwrap();
+        assert!(newcomer.vaults.iter().flat_map(|it| &it.sets).any(|set| set.holders.is_empty()), "{newcomer:?}");
 
         // As if an older program had stored and lost the data.
         for number in 0..10 {
@@ -234,7 +234,7 @@ fn what_a_refused_put_leaves_is_not_at_risk() {
 }
 
 #[test]
-fn a_put_bounds_the_margin_before_any_count() {
+fn no_answer_right_after_a_commit_is_too_good() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 8, "5+3").await;
         vaults::store(&session, &[("small", vec![1])].into()).await;
@@ -332,7 +332,7 @@ fn a_last_copy_in_the_trash_is_brought_back() {
 }
 
 #[test]
-fn a_zone_is_named_before_any_count() {
+fn a_zone_is_named_right_after_a_commit() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(3, 1).await.unwrap();
@@ -340,11 +340,11 @@ fn a_zone_is_named_before_any_count() {
         cluster.settled(seconds(60)).await.unwrap();
         let session = vaults::create(&mut cluster, scheme()).await.unwrap();
         all_say(&cluster, "Yes.").await;
+        // The page serves one result for seven seconds.
+        sleep(seconds(8)).await;
         commit(&cluster, &session, "file").await;
-        let view = cluster.node(0).unwrap().core().membership.view();
-        let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.core().status())).collect();
-        let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
-        assert!(verdict.text.contains("the zone 'zone-0'"), "{verdict:?}");
+        let verdict = &overview(&cluster, 1).await["verdict"];
+        assert!(verdict.to_string().contains("the zone 'zone-0'"), "{verdict}");
     });
 }
 
@@ -464,13 +464,13 @@ fn two_older_images_that_meet_first_are_found_out_by_the_third_node() {
 }
 
 #[test]
-fn a_head_that_passes_between_two_older_images_brings_its_roll() {
+fn a_head_that_passes_between_two_older_images_brings_its_stripes() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 2, "1+1").await;
         commit(&cluster, &session, "old").await;
         let images = [0, 1].map(|number| cluster.copy_of(number).unwrap());
         commit(&cluster, &session, "lost").await;
-        let call = potluck_proto::wire::ReadHeads { vault: session.vault_id().0.to_vec().into(), ..Default::default() };
+        let call = wire::ReadHeads { vault: session.vault_id().0.to_vec().into(), ..Default::default() };
         let heads = async |it: &SimCluster, number| it.node(number).unwrap().core().heads.read(&call).await.unwrap();
         let newest = heads(&cluster, 0).await.heads;
         for (number, image) in images.into_iter().enumerate() {

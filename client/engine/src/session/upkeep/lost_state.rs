@@ -35,7 +35,7 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
         let root = RootPointer::open(keys, &head.root)?;
         match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
             Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                // If all replicas have gone back to older images, no roll has this stripe.
+                // If all replicas have gone back to older images, no inventory lists this stripe.
                 session
                     .cluster()
                     .enroll_lacking(session.vault_id(), [root.pointer.stripe].into_iter(), head.sweep)

@@ -1,7 +1,7 @@
 //! Keeps a writer from committing on a state that the replicas have lost since it began.
 //!
-//! Replicas that go back to older images forget that state, its data and its rolls together. A commit would bring back
-//! only the head, and no node would miss the data.
+//! Replicas that go back to older images forget that state, its data and its inventory together. A commit would bring
+//! back only the head, and no node would miss the data.
 
 use std::time::Duration;
 

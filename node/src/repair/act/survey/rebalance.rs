@@ -19,11 +19,12 @@ impl Survey<'_> {
             return;
         }
         let moved = if core.leaving() {
-            self.counting(departure::hand_on(core, found)).await
+            self.heeding(departure::hand_on(core, found)).await
         } else {
             let moves = self.ledger.moves(&core.situation(), found, cause, core.store.full());
             self.move_all(found, moves).await
         };
+        self.has_moved |= !moved.is_empty();
         notify::moved(core, &mut self.ledger, found, moved).await;
     }
 
@@ -43,7 +44,7 @@ impl Survey<'_> {
                 let claims_it = has(&found.stripes[&stripe].evicted, &home, index);
                 let has_it = claims_it && challenge::is_safe_with(core, view, stripe, home, index).await;
                 let send = rebuild::send(core, view, stripe, index, home);
-                match if has_it { Sent::Taken } else { self.counting(send).await } {
+                match if has_it { Sent::Taken } else { self.heeding(send).await } {
                     Sent::Taken => _ = moved.entry(stripe).or_default().insert(home),
                     Sent::Unheard => {
                         self.ledger.locations.doubt(stripe, [home]);
@@ -51,7 +52,7 @@ impl Survey<'_> {
                     }
                     Sent::Refused => {}
                 }
-            } else if self.counting(rebuild::hand_over(core, view, stripe, index, home)).await {
+            } else if self.heeding(rebuild::hand_over(core, view, stripe, index, home)).await {
                 moved.entry(stripe).or_default().extend([view.me, home]);
             } else {
                 skipped.insert(home);

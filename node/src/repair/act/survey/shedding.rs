@@ -102,7 +102,7 @@ impl Survey<'_> {
             let keeper = match relief {
                 Relief::Drop { keeper } => Some(keeper),
                 Relief::Pass { targets } | Relief::Move { targets } => {
-                    self.counting(departure::offer(core, view, stripe, index, targets)).await
+                    self.heeding(departure::offer(core, view, stripe, index, targets)).await
                 }
             };
             // A node that has just begun to leave would hand the shard back.

@@ -250,7 +250,7 @@ impl Ledger {
         }
     }
 
-    fn close(&mut self, stripe: &StripeId) {
+    pub(super) fn close(&mut self, stripe: &StripeId) {
         self.shortages.remove(stripe);
         self.queue.remove(stripe);
     }

@@ -1,4 +1,5 @@
-//! Finds the weakest of all stripes that a node holds, from memory alone. The cluster's verdict rests on this.
+//! Finds the weakest of the stripes that the ledger remembers. It is here for programs that were written against a
+//! released version: the verdict rests on the inventory's count.
 
 use std::cmp::{Reverse, min_by_key};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +62,7 @@ impl Margin {
     }
 
     /// One node of each zone that has more of a stripe's `holders` than it can `spare`.
-    pub(crate) fn vital_among(&self, holders: impl Iterator<Item = NodeId>, spare: usize) -> SmallVec<[NodeId; 16]> {
+    fn vital_among(&self, holders: impl Iterator<Item = NodeId>, spare: usize) -> SmallVec<[NodeId; 16]> {
         let mut zones: SmallVec<[NodeId; 16]> = holders.filter_map(|node| self.zones.get(&node).copied()).collect();
         zones.sort_unstable();
         zones.chunk_by(PartialEq::eq).filter(|same| same.len() > spare.max(1)).map(|same| same[0]).collect()
@@ -152,12 +153,6 @@ impl Ledger {
         let silent = self.locations.doubted(stripe).into_iter().flatten().filter(|node| at.view.is_up(node)).count();
         let absent = candidates(at, stripe, scheme).1.max(self.locations.away(stripe).count());
         silent + absent + self.locations.gone(stripe)
-    }
-
-    /// The cost of the repairs that this node is first for, in bytes of the background budget.
-    #[must_use]
-    pub fn repair_bytes(&self) -> u64 {
-        self.shortages.values().map(|shortage| shortage.bytes).sum()
     }
 }
 

@@ -1,5 +1,5 @@
-//! How far a node can rely on its rolls. They lack what was acknowledged while it was off, suspended or leaving, until
-//! other replicas have filled them.
+//! How far a node can rely on its list. It lacks what was acknowledged while it was off, suspended or leaving, until
+//! other replicas have filled it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use potluck_proto::id::{NodeId, VaultId};
 use tokio::time::Instant;
 
+use super::Inventory;
 use crate::membership::View;
 use crate::store::VaultTag;
 
@@ -16,21 +17,21 @@ const CATCH_UP: Duration = Duration::from_secs(30);
 /// A node was suspended if the time of day has gained so many milliseconds on its running time.
 const SUSPENDED_MS: u64 = 10_000;
 
-/// The released programs that keep no rolls, and so pass nothing on.
-const WITHOUT_ROLLS: [&str; 2] = ["potluck 0.1.", "potluck 0.2."];
+/// The released programs that keep no list, and so pass nothing on.
+const WITHOUT_LISTS: [&str; 2] = ["potluck 0.1.", "potluck 0.2."];
 
 /// What a node has seen since it last may have missed commits.
 #[derive(Debug, Default)]
 pub(super) struct Assurance {
     /// Counts the times that it may have.
     pub(super) epoch: u64,
-    /// The replicas that have had the same roll as this node.
+    /// The replicas that have had the same list as this node.
     agreed: BTreeSet<(VaultTag, NodeId)>,
-    /// Those among them that knew their rolls to be whole.
+    /// Those among them that knew their lists to be whole.
     whole: BTreeSet<(VaultTag, NodeId)>,
     /// The vaults that there were when this node first saw most members up. It has missed nothing of later ones.
     older: Option<BTreeSet<VaultTag>>,
-    /// Since when holders may know stripes that are on no roll.
+    /// Since when holders may know stripes that are on no list.
     unsure: Option<Instant>,
     /// Since when all members are up.
     all_up: Option<Instant>,
@@ -42,15 +43,15 @@ pub(super) struct Assurance {
 }
 
 /// The vaults whose heads this node replicates.
-pub(super) fn replicated(view: &View) -> Vec<VaultId> {
+pub(crate) fn replicated(view: &View) -> Vec<VaultId> {
     let vaults = view.table.vaults().map(|cert| cert.vault());
     vaults.filter(|vault| view.head_list(vault).contains(&view.me)).collect()
 }
 
 impl Assurance {
-    /// That of a node that starts with empty rolls.
-    pub(super) fn of_nothing(now: Instant) -> Self {
-        Self { unsure: Some(now), ..Self::default() }
+    /// Notes that the list was empty or damaged at the start.
+    pub(super) fn note_gap(&mut self, now: Instant) {
+        self.unsure = Some(now);
     }
 
     /// Notes that this node is back from a leave or an older image. It shares no node with the quorums of that time, so
@@ -74,19 +75,19 @@ impl Assurance {
         *self = Self { epoch: epoch + 1, unsure, has_met_older, has_returned, start_ms, ..Self::default() };
     }
 
-    /// Notes that another replica has the same roll of a vault. Returns whether it is news that its roll `is_whole`.
+    /// Notes that another replica has the same list of a vault. Returns whether it is news that its list `is_whole`.
     pub(super) fn agree(&mut self, vault: VaultTag, node: NodeId, is_whole: bool) -> bool {
         self.agreed.insert((vault, node));
         is_whole && self.whole.insert((vault, node))
     }
 
-    /// Takes in a view, and whether an older program `has_written` a head. Returns whether the rolls have all that
+    /// Takes in a view, and whether an older program `has_written` a head. Returns whether the list has all that
     /// holders know.
     pub(super) fn follow(&mut self, view: &View, has_written: bool, now: Instant) -> bool {
         if view.majority() && view.others_up().next().is_some() {
             self.older.get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
-        let is_older = |software: &str| WITHOUT_ROLLS.iter().any(|older| software.starts_with(older));
+        let is_older = |software: &str| WITHOUT_LISTS.iter().any(|older| software.starts_with(older));
         if has_written || view.table.members().any(|record| is_older(&record.software)) {
             (self.unsure, self.has_met_older) = (Some(now), true);
         }
@@ -99,8 +100,8 @@ impl Assurance {
         self.unsure.is_none()
     }
 
-    /// Whether a node that started with empty rolls has no holder to wait for: all others are up and there is no vault
-    /// yet, or half of the replicas have filled its rolls and know their own to be whole.
+    /// Whether a node that started with an empty list has no holder to wait for: all others are up and there is no
+    /// vault yet, or half of the replicas have filled its list and know their own to be whole.
     fn is_filled(&self, view: &View) -> bool {
         if view.table.vaults().next().is_none() {
             return self.all_up.is_some() && view.others_up().next().is_some();
@@ -113,7 +114,7 @@ impl Assurance {
         !vaults.is_empty() && vaults.iter().all(is_whole)
     }
 
-    /// Whether this node may lack stripes that were acknowledged without it. Each is on the rolls of most replicas.
+    /// Whether this node may lack stripes that were acknowledged without it. Each is on the lists of most replicas.
     pub(super) fn lags(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
             let (list, tag) = (view.head_list(vault), VaultTag::from(vault));
@@ -122,5 +123,54 @@ impl Assurance {
         };
         let vaults = replicated(view);
         self.has_returned || (vaults.is_empty() && self.older.is_none()) || vaults.iter().any(is_behind)
+    }
+}
+
+impl Inventory {
+    /// Notes that this node is back from a leave or from an older image, and may lack any commit of that time.
+    pub(crate) fn note_return(&self) {
+        let mut state = self.state.lock();
+        state.assurance.note_return(Instant::now());
+        state.is_whole = false;
+        self.sharing_due.notify_one();
+    }
+
+    /// Notes the time of day less the running time. It leaps when the node has been suspended.
+    pub(crate) fn note_start(&self, start_ms: u64) {
+        if self.state.lock().assurance.wakes(start_ms) {
+            self.sharing_due.notify_one();
+            self.ask_all();
+        }
+    }
+
+    /// Notes a head of a program up to 0.2, which may need any stripe of its vault that was put lately.
+    pub(crate) fn note_unnamed(&self) {
+        let mut state = self.state.lock();
+        (state.has_unnamed, state.is_whole) = (true, false);
+        state.sources.ask_all();
+        self.following_due.notify_one();
+    }
+
+    /// Notes that another replica has the same list of a vault, and whether it knows that to be whole.
+    pub(crate) fn agree(&self, vault: VaultTag, node: NodeId, is_whole: bool) {
+        if self.state.lock().assurance.agree(vault, node, is_whole) {
+            self.following_due.notify_one();
+        }
+    }
+
+    /// Whether no holder knows an acknowledged stripe that is not listed here.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.state.lock().is_whole
+    }
+
+    /// Whether every acknowledged stripe of the replicated vaults is listed here.
+    pub(crate) fn lists_all(&self, view: &View) -> bool {
+        let state = self.state.lock();
+        state.is_whole && !state.assurance.lags(view)
+    }
+
+    /// Counts the times that this node may have missed commits.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.state.lock().assurance.epoch
     }
 }

@@ -1,0 +1,139 @@
+//! The loops that keep the [inventory](crate::inventory) current. While nothing changes, they send next to nothing.
+//!
+//! A holder calls a vault's replicas when its shards change (`tell`). They ask it what has changed (`ask`), and it
+//! answers from its store (`answer`). `share` passes the list of acknowledged stripes
+//! between replicas, and `upkeep` does the work on the disk.
+
+pub(crate) mod answer;
+mod ask;
+pub(crate) mod share;
+mod tell;
+mod upkeep;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::wire;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::core::Core;
+use crate::inventory::replicated;
+use crate::membership::View;
+use crate::store::VaultTag;
+
+/// Time between two looks for changes that wake nobody.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a node may take to answer one call.
+const CALL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Most nodes that one loop calls at once.
+const AT_ONCE: usize = 64;
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    core.store.watch(core.inventory.own.changed.clone());
+    follow(&core);
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = keep_following(&core) => {}
+        () = upkeep::run(&core) => {}
+        () = tell::run(&core) => {}
+        () = ask::run(&core) => {}
+        () = share::run(&core) => {}
+    }
+}
+
+/// This node's count as it is now.
+pub(crate) fn count(core: &Core, view: &View) -> wire::Count {
+    notice_gaps(core);
+    let (count, own) = (core.inventory.count(view, &core.scores.excluded(), core.leaving()), &core.inventory.own);
+    wire::Count { run: own.run, losses: own.losses(Instant::now()), ..count }
+}
+
+/// Waits until the count is as complete as it gets, or for so much `patience`.
+pub(crate) async fn settle(core: &Core, patience: Duration) {
+    follow(core);
+    let _ = timeout(patience, core.inventory.settled(|| core.membership.view())).await;
+}
+
+/// The same for somebody who wants a verdict. Older nodes do not tell of changes, so they are asked now.
+pub(crate) async fn renew(core: &Core, patience: Duration) {
+    core.inventory.ask_older(&core.membership.view());
+    settle(core, patience).await;
+}
+
+/// The vaults that this node counts. A leaving node is no replica any more, but still tells what is missing.
+fn counted(core: &Core, view: &View) -> Vec<VaultId> {
+    if core.leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
+}
+
+/// Tells the inventory of the members, the vaults and their sweeps.
+fn follow(core: &Core) {
+    notice_gaps(core);
+    let view = core.membership.view();
+    let vaults = view.table.vaults().map(|cert| cert.vault());
+    let sweeps = vaults.map(|vault| (VaultTag::from(&vault), core.sweeps.list(&vault))).collect();
+    if core.inventory.follow(&view, &counted(core, &view), sweeps) {
+        core.inventory.own.nominate_all();
+        core.inventory.question_due.notify_one();
+    }
+}
+
+/// Notices a return from an older image, or from a suspension.
+fn notice_gaps(core: &Core) {
+    if core.heads.take_rollback() {
+        core.inventory.note_return();
+    }
+    core.inventory.note_start((core.clock)().saturating_sub(core.uptime().as_millis() as u64));
+}
+
+async fn keep_following(core: &Core) {
+    let mut views = core.membership.watch();
+    loop {
+        tokio::select! {
+            biased;
+            _ = views.changed() => {}
+            () = core.inventory.following_due.notified() => {}
+            () = sleep(INTERVAL) => {}
+        }
+        follow(core);
+        core.inventory.question_due.notify_one();
+    }
+}
+
+/// Does the `work` for each node that is `due`, whenever `wake` is notified. No node has to wait for a slow one.
+async fn for_each_due<'a>(
+    wake: &Notify,
+    due: &mut (dyn FnMut() -> Vec<NodeId> + Send),
+    work: &(dyn Fn(NodeId) -> BoxFuture<'a, NodeId> + Sync),
+) {
+    let (mut busy, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        for node in due() {
+            if busy.len() < AT_ONCE && busy.insert(node) {
+                running.push(work(node));
+            }
+        }
+        tokio::select! {
+                   biased;
+                   Some(node) = running.next() => {
+        busy.remove(&node);
+        }
+                   () = wake.notified() => {}
+                   () = sleep(INTERVAL) => {}
+               }
+    }
+}
+
+/// The pause after so many calls in a row have failed.
+fn backoff(failures: u32) -> Duration {
+    Duration::from_millis(125 << failures.min(6))
+}

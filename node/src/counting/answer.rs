@@ -1,0 +1,103 @@
+//! Tells a replica what this node holds: the changes since its last question, or the ranges in which it is mistaken.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use potluck_proto::wire::{self, Code, HoldingsReply};
+
+use crate::core::Core;
+use crate::inventory::holdings::{self, Holding, RANGES_A_CALL, STRIPES_A_REPLY, Shards, VAULTS_A_CALL, summand};
+use crate::inventory::stripes::{Prefix, lowest, prefix};
+use crate::store::{Held, VaultTag};
+
+/// Shards that are read from the store's table at once.
+const PAGE: usize = 1024;
+
+pub(crate) async fn holdings(core: &Arc<Core>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
+    let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();
+    let has_many_ranges = call.compare.as_ref().is_some_and(|it| !(1..=RANGES_A_CALL).contains(&it.sums.len()));
+    if vaults.len() > VAULTS_A_CALL || !vaults.is_sorted() || has_many_ranges {
+        return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
+    }
+    if core.inventory.own.untagged.get().is_none() {
+        return Err(wire::Error::new(Code::Overloaded, "this node is still reading its store"));
+    }
+    let answer = core.blocking(move |core| {
+        let (all, reply) = match &call.compare {
+            Some(ranges) => compare(core, &vaults, ranges),
+            None => changes(core, &vaults, &call),
+        };
+        // Read last, so that the caller learns of each sweep that has taken one of these shards.
+        let view = core.membership.view();
+        let known = view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), core.sweeps.number(&cert.vault())));
+        let known: BTreeMap<VaultTag, u64> = known.collect();
+        let sweeps = vaults.iter().map(|vault| known.get(vault).copied().unwrap_or(0)).collect();
+        HoldingsReply { lines: holdings::encode(&vaults, &all).into(), sweeps, run: core.inventory.own.run, ..reply }
+    });
+    answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
+}
+
+fn changes(core: &Core, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
+    let own = &core.inventory.own;
+    let (changes, end) = core.store.with_table(|table| {
+        let since = table.changes().since(call.since).filter(|_| call.run == own.run);
+        (since.map(|since| Vec::from_iter(since.take(STRIPES_A_REPLY).copied())), table.changes().next())
+    });
+    let Some(changes) = changes else {
+        return (Vec::new(), HoldingsReply { next: end, has_forgotten: true, ..HoldingsReply::default() });
+    };
+    let stripes: BTreeMap<_, _> = changes.iter().map(|it| (it.stripe, own.vault_of(&it.stripe, it.vault))).collect();
+    let wanted = stripes.into_iter().filter(|(_, vault)| vaults.binary_search(vault).is_ok());
+    let holding =
+        |(stripe, vault)| Holding { vault, prefix: prefix(&stripe), shards: Shards::among(&core.store.held(&stripe)) };
+    let next = call.since + changes.len() as u64;
+    (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
+}
+
+/// Lists the ranges whose sums differ, until the reply is full.
+fn compare(core: &Core, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
+    let (mut all, mut reply) = (Vec::<Holding>::new(), HoldingsReply::default());
+    let mut own = live_from(core, vaults, ranges.first).peekable();
+    for (((_, last), theirs), place) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
+        let (before, mut sum) = (all.len(), 0_u64);
+        while let Some(holding) = own.next_if(|holding| holding.prefix <= last) {
+            if all.len() == STRIPES_A_REPLY {
+                // A range that fills a reply by itself is sent in parts.
+                match before {
+                    0 => (reply.differing, reply.last) = (vec![place], all[STRIPES_A_REPLY - 1].prefix),
+                    _ => all.truncate(before),
+                }
+                return (all, reply);
+            }
+            if let Some(Shards { scheme, indices, .. }) = &holding.shards {
+                indices
+                    .iter()
+                    .for_each(|it| sum = sum.wrapping_add(summand(holding.vault, holding.prefix, *scheme, *it)));
+            }
+            all.push(holding);
+        }
+        if sum == *theirs {
+            all.truncate(before)
+        } else {
+            reply.differing.push(place)
+        }
+        reply.last = last;
+    }
+    (all, reply)
+}
+
+/// The stripes of these vaults with live shards here, in order.
+fn live_from(core: &Core, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
+    let mut after = (first > 0).then(|| lowest(first));
+    let pages = std::iter::from_fn(move || {
+        let page = core.store.page(after, PAGE);
+        after = Some(page.last()?.0);
+        let holding = |(stripe, held): &(_, smallvec::SmallVec<[Held; 1]>)| {
+            let vault = core.inventory.own.vault_of(stripe, held[0].vault);
+            vaults.binary_search(&vault).ok()?;
+            Some(Holding { vault, prefix: prefix(stripe), shards: Some(Shards::among(held)?) })
+        };
+        Some(Vec::from_iter(page.iter().filter_map(holding)))
+    });
+    pages.flatten()
+}

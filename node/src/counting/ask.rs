@@ -1,0 +1,169 @@
+//! Asks the nodes what they hold of the vaults that are counted here.
+
+mod older;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use potluck_proto::id::NodeId;
+use potluck_proto::wire::{self, Code, HoldingsReply, reply, request};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CALL_DEADLINE, answer, backoff, for_each_due};
+use crate::core::Core;
+use crate::inventory::holdings::{self, STRIPES_A_REPLY, bounds};
+use crate::inventory::sources::{Answered, Cursor, Question};
+use crate::inventory::stripes::Prefix;
+use crate::membership::View;
+use crate::repair::decide::refresh;
+use crate::store::VaultTag;
+
+/// A node is asked at least this often. That finds changes whose notice was lost, and nodes that no longer answer.
+const ASKED_EVERY: Duration = Duration::from_secs(3600);
+
+/// All that a node holds is compared this often, although its changes have been followed.
+const COMPARED_EVERY: Duration = Duration::from_secs(86_400);
+
+/// How long one question may take with all its calls. The next one skips the ranges that this one has settled.
+const QUESTION_DEADLINE: Duration = Duration::from_secs(3600);
+
+/// A reply with lines may take so long on a slow line.
+const COMPARE_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A node whose replies lead nowhere is asked again only after this pause, and so many rounds without one.
+const PAUSE: Duration = Duration::from_secs(1);
+const ROUNDS_AT_ONCE: u32 = 4;
+
+pub(super) async fn run(core: &Arc<Core>) {
+    let period = ASKED_EVERY.min(refresh::period(core.config.lost_after, core.config.survey_interval));
+    let mut due = || core.inventory.due(&core.membership.view(), period);
+    for_each_due(&core.inventory.question_due, &mut due, &|node| ask(core, node).map(move |()| node).boxed()).await;
+}
+
+async fn ask(core: &Arc<Core>, node: NodeId) {
+    let view = core.membership.view();
+    let Some(question) = core.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
+    let asking = Asking { core, view: &view, node, vaults: core.inventory.counted() };
+    let mut views = core.membership.watch();
+    let answered = tokio::select! {
+        biased;
+        answered = timeout(QUESTION_DEADLINE, asking.ask(&question)) => answered.ok().flatten(),
+        // The answer of a node that has gone or restarted will not come.
+        _ = views.wait_for(|now| !question.is_current(now, &node)) => None,
+    };
+    match core.inventory.end(&node, &question, answered) {
+        0 => {}
+        failures => sleep(backoff(failures)).await,
+    }
+}
+
+/// A question under way.
+struct Asking<'a> {
+    core: &'a Arc<Core>,
+    view: &'a View,
+    node: NodeId,
+    vaults: Vec<VaultTag>,
+}
+
+impl Asking<'_> {
+    async fn ask(&self, question: &Question) -> Option<Answered> {
+        let last = question.last.as_ref().filter(|last| last.sweeps.keys().eq(&self.vaults));
+        let current = last.filter(|last| last.compared.elapsed() < COMPARED_EVERY);
+        let (mut cursor, mut compared) =
+            current.map_or((Cursor::default(), Instant::now()), |it| (it.cursor, it.compared));
+        for round in 0.. {
+            if round >= ROUNDS_AT_ONCE {
+                sleep(PAUSE).await;
+            }
+            let reply = match self.call(cursor, None).await {
+                Err(Some(Code::BadRequest)) => {
+                    return older::ask(self, last.filter(|_| !question.is_back), question).await;
+                }
+                reply => reply.ok().filter(|reply| reply.run != 0)?,
+            };
+            cursor = Cursor { run: reply.run, next: reply.next };
+            if reply.has_forgotten {
+                // What changes meanwhile comes after the cursor.
+                compared = Instant::now();
+                self.compare().await?;
+                continue;
+            }
+            self.hear(&reply, Vec::new()).await?;
+            if !reply.has_more {
+                let sweeps = self.vaults.iter().copied().zip(reply.sweeps).collect();
+                self.catch_up_with(&sweeps);
+                return Some(Answered { cursor, sweeps, compared, is_partial: false });
+            }
+        }
+        None
+    }
+
+    async fn compare(&self) -> Option<()> {
+        let (mut next, mut has_lost) = (Some(0), false);
+        while let Some(first) = next {
+            let (node, vaults) = (self.node, self.vaults.clone());
+            let ranges = self.core.blocking(move |core| core.inventory.ranges(&node, &vaults, first)).await.ok()?;
+            let all: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
+            let reply = self.call(Cursor::default(), Some(ranges)).await.ok().filter(|reply| reply.last >= first)?;
+            let differing = reply.differing.iter().take(all.len()).filter_map(|place| all.get(*place as usize));
+            has_lost |=
+                self.hear(&reply, differing.map(|(first, last)| (*first, reply.last.min(*last))).collect()).await?;
+            let last = all.last()?.1;
+            next = reply.last.min(last).checked_add(1);
+            // A reply ends early only when it is full.
+            if reply.last < last && reply.lines.len() < STRIPES_A_REPLY {
+                sleep(PAUSE).await;
+            }
+        }
+        if has_lost {
+            self.core.repair.pass_wanted.notify_one();
+        }
+        Some(())
+    }
+
+    /// Returns whether a needed stripe has lost a shard.
+    async fn hear(&self, reply: &HoldingsReply, replaced: Vec<(Prefix, Prefix)>) -> Option<bool> {
+        if reply.lines.is_empty() && replaced.is_empty() {
+            return Some(false);
+        }
+        let (nodes, vaults, lines) = ((self.node, self.view.me), self.vaults.clone(), reply.lines.clone());
+        let heard = self.core.blocking(move |core| {
+            let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
+            core.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
+        });
+        heard.await.ok()?
+    }
+
+    /// Has this node follow the sweeps that the other does. Until then, pruned stripes look as if they were lost.
+    fn catch_up_with(&self, sweeps: &BTreeMap<VaultTag, u64>) {
+        for vault in self.view.table.vaults().map(|cert| cert.vault()) {
+            let theirs = sweeps.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
+            if theirs > self.core.sweeps.number(&vault) {
+                self.core.sweeps.tell(vault, theirs);
+            } else if theirs > self.core.inventory.swept(VaultTag::from(&vault)) {
+                self.core.inventory.following_due.notify_one();
+            }
+        }
+    }
+
+    /// The error is the code of the node's refusal, if it has answered.
+    async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Result<HoldingsReply, Option<Code>> {
+        let deadline = if compare.is_some() { COMPARE_DEADLINE } else { CALL_DEADLINE };
+        let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
+        let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
+        if self.node == self.view.me {
+            return answer::holdings(self.core, call).await.map_err(|_| None);
+        }
+        let peer = self.view.peer(&self.node).ok_or(None)?;
+        match self.core.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {
+            Ok((reply::Kind::Holdings(reply), _)) if reply.sweeps.len() == self.vaults.len() => Ok(reply),
+            Ok(_) => Err(None),
+            Err(error) => {
+                tracing::debug!(%error, "a node did not say what it holds");
+                Err(error.code())
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The inventory's work on the disk: loading and saving it, carrying sweeps out, and listing the stripes that no writer
+//! has named.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::StripeId;
+use tokio::time::{Instant, sleep};
+
+use super::INTERVAL;
+use crate::core::Core;
+use crate::inventory::Enrolled;
+use crate::inventory::holdings::Shards;
+use crate::inventory::stripes::Need;
+use crate::shift;
+use crate::store::{Held, VaultTag};
+
+/// Shards that are read from the store's table at once.
+const PAGE: usize = 4096;
+
+/// The holders are saved at a stop, and at most this often in case of a crash.
+const SAVED_EVERY: Duration = Duration::from_secs(4 * 3600);
+
+/// The shortest time between two looks at all stripes for such as must be listed, for each stripe.
+const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
+
+pub(super) async fn run(core: &Arc<Core>) {
+    let inventory = &core.inventory;
+    let untagged = core.blocking(find_untagged).await.unwrap_or_default();
+    let _ = inventory.own.untagged.set(untagged);
+    if let Err(error) = core.blocking(|core| core.inventory.load()).await {
+        tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
+    }
+    [&inventory.following_due, &inventory.sharing_due].into_iter().for_each(|due| due.notify_one());
+    let (mut saved, mut adopt_from) = (Instant::now(), Instant::now());
+    loop {
+        for vault in inventory.take_unrevised() {
+            if let Err(error) = core.blocking(move |core| core.inventory.revise(vault)).await.flatten() {
+                tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
+            }
+        }
+        if Instant::now() >= adopt_from {
+            adopt_from = Instant::now() + adopt_nominees(core).await;
+        }
+        if inventory.has_unwritten() {
+            let _ = core.blocking(|core| core.inventory.write_lines()).await;
+        }
+        if saved.elapsed() >= SAVED_EVERY && shift::is_time_to_save((core.clock)(), saved.elapsed()) {
+            saved = Instant::now();
+            if let Err(error) = core.blocking(|core| core.inventory.save()).await.flatten() {
+                tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
+            }
+        }
+        tokio::select! {
+            biased;
+            () = inventory.upkeep_due.notified() => {}
+            () = sleep(INTERVAL) => {}
+        }
+    }
+}
+
+/// Reads the vaults of the stripes whose records name none. Blocks on the disk.
+fn find_untagged(core: &Core) -> BTreeMap<StripeId, VaultTag> {
+    let untagged = core.store.with_table(|table| table.untagged());
+    let vault = |stripe| Some((stripe, VaultTag::from(&core.store.header(&stripe).ok()?.vault)));
+    untagged.into_iter().filter_map(vault).collect()
+}
+
+/// Lists the nominees that have as many holders as an acknowledged put, or that an audit has proved. Returns the pause
+/// that this calls for.
+async fn adopt_nominees(core: &Arc<Core>) -> Duration {
+    let (own, counted) = (&core.inventory.own, Arc::new(core.inventory.counted()));
+    let adopt_all = async |page: Vec<(StripeId, Vec<Held>)>| {
+        let counted = counted.clone();
+        let adopted = core.blocking(move |core| adopt(core, &counted, &page));
+        own.nominate(adopted.await.unwrap_or_default());
+    };
+    if let Some(nominees) = own.take_nominees() {
+        if !nominees.is_empty() {
+            adopt_all(nominees.into_iter().map(|stripe| (stripe, core.store.held(&stripe))).collect()).await;
+        }
+        return Duration::ZERO;
+    }
+    let (mut after, mut pause) = (None, Duration::ZERO);
+    while !counted.is_empty() {
+        let page = core.store.page(after, PAGE);
+        let Some((last, _)) = page.last() else { break };
+        (after, pause) = (Some(*last), pause + PAUSE_A_STRIPE * page.len() as u32);
+        let unlisted = page.into_iter().filter(|(stripe, held)| !core.inventory.lists(held[0].vault, stripe));
+        adopt_all(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
+    }
+    pause
+}
+
+/// Returns the stripes that may yet get enough holders. Blocks on the disk.
+fn adopt(core: &Core, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
+    let (mut new, mut open) = (BTreeMap::<VaultTag, Vec<Enrolled>>::new(), Vec::new());
+    for (stripe, held) in stripes {
+        let Some(Shards { bytes, sweep, .. }) = Shards::among(held) else { continue };
+        let vault = core.inventory.own.vault_of(stripe, held[0].vault);
+        match core.inventory.known(vault, stripe) {
+            _ if counted.binary_search(&vault).is_err() => {}
+            Some(known) if known.need != Need::Unlisted => {}
+            Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
+                new.entry(vault).or_default().push(Enrolled { stripe: *stripe, sweep: sweep.into(), bytes });
+            }
+            _ => open.push(*stripe),
+        }
+    }
+    new.iter().for_each(|(vault, stripes)| _ = core.inventory.list(*vault, stripes));
+    open
+}

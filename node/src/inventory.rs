@@ -1,0 +1,390 @@
+//! The inventory: for each vault, the stripes whose put was acknowledged, and who holds their shards.
+//!
+//! README.md in this module's folder tells how it is kept. Nothing here uses the network: [`crate::counting`] feeds it.
+
+mod assurance;
+pub(crate) mod book;
+mod count;
+pub(crate) mod holdings;
+mod listing;
+pub(crate) mod own;
+pub(crate) mod report;
+mod saved;
+pub(crate) mod sources;
+pub(crate) mod stripes;
+mod vault;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::encoding::DecodeError;
+use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::sweep::Sweep;
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire;
+use smallvec::SmallVec;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use self::assurance::Assurance;
+pub(crate) use self::assurance::replicated;
+use self::book::{Book, Line};
+use self::holdings::{Holding, RANGES_A_CALL, VAULTS_A_CALL, bounds, summand};
+use self::own::Own;
+use self::report::Cached;
+use self::sources::{Answered, Question, Source, Sources};
+use self::stripes::{Need, Prefix, prefix};
+use self::vault::Vault;
+use crate::membership::View;
+use crate::store::VaultTag;
+
+/// Most stripes that rest on one party's word: those that are listed without a holder, and for each node those that
+/// only it has told of. It bounds what a lie can cost. Real stripes are both listed and held, and have no limit.
+const UNPROVEN_LIMIT: usize = 1 << 20;
+
+/// Most rows that are read or changed before others get the lock.
+const ROWS_A_LOCK: usize = 4096;
+
+/// About so many stripes share a range. One change costs the list of its range, and each range eight bytes.
+const STRIPES_A_RANGE: usize = 128;
+
+/// An older node is asked again for a verdict, once its last answer has this age.
+const OLDER_LASTS: Duration = Duration::from_secs(2);
+
+/// A stripe that is to be listed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Enrolled {
+    pub stripe: StripeId,
+    /// It is needed until a later sweep does not list it.
+    pub sweep: u64,
+    /// Bytes of its data; 0 if that is not known.
+    pub bytes: u32,
+}
+
+impl Enrolled {
+    /// Reads the stripes of a call.
+    pub(crate) fn read(all: &[wire::Enrolled]) -> Result<Vec<Self>, DecodeError> {
+        if all.len() > wire::ENROLL_LIMIT {
+            return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
+        }
+        let read = |it: &wire::Enrolled| {
+            Ok(Self { stripe: wire::id("stripe", &it.stripe)?, sweep: it.sweep, bytes: it.bytes })
+        };
+        all.iter().map(read).collect()
+    }
+
+    pub(crate) fn to_wire(self) -> wire::Enrolled {
+        let stripe = Bytes::copy_from_slice(self.stripe.as_bytes());
+        wire::Enrolled { stripe, sweep: self.sweep, bytes: self.bytes, spare: None }
+    }
+}
+
+/// A stripe as the inventory knows it.
+pub(crate) struct Known {
+    pub need: Need,
+    pub scheme: Option<Scheme>,
+    /// So many hold it that its put was acknowledged, if its writer was still there.
+    pub is_placed: bool,
+    /// A shard is known to be gone.
+    pub has_lost: bool,
+    /// Each live shard's holder and index.
+    pub shards: SmallVec<[(NodeId, usize); 12]>,
+}
+
+#[derive(Default)]
+struct State {
+    vaults: BTreeMap<VaultTag, Vault>,
+    /// The vaults whose holders are followed, sorted.
+    counted: Vec<VaultTag>,
+    /// The vaults whose sweep or holders have changed since they were last [revised](Inventory::revise).
+    unrevised: BTreeSet<VaultTag>,
+    sources: Sources,
+    assurance: Assurance,
+    /// No holder knows an acknowledged stripe that is not listed here.
+    is_whole: bool,
+    /// A program of 0.2 or older has written a head, and has not named its stripes.
+    has_unnamed: bool,
+    is_loaded: bool,
+    /// Lines that have yet to reach the book, and the number of those in it that are no longer needed.
+    unwritten: Vec<Line>,
+    outdated: u64,
+    /// Counts the changes of the stripes, and gives that number for the saved holders.
+    version: u64,
+    saved: u64,
+    /// The last time at which all nodes that were up had been heard.
+    complete: Option<Instant>,
+    cached: Cached,
+    /// For each vault, the replica that is sending most of its list, and when it last sent a part.
+    fillers: BTreeMap<VaultTag, (NodeId, Instant)>,
+}
+
+impl State {
+    fn unproven(&self, witness: Option<u16>) -> usize {
+        self.vaults.values().map(|vault| vault.stripes.unproven(witness)).sum()
+    }
+
+    fn counted(&self) -> impl Iterator<Item = (VaultTag, &Vault)> {
+        self.counted.iter().filter_map(|tag| Some((*tag, self.vaults.get(tag)?)))
+    }
+
+    fn len(&self) -> usize {
+        self.counted().map(|(_, vault)| vault.stripes.len()).sum()
+    }
+}
+
+/// The inventory of the vaults whose heads this node replicates.
+pub(crate) struct Inventory {
+    state: Mutex<State>,
+    /// Its lock comes before that of the state.
+    book: std::sync::Mutex<Book>,
+    folder: PathBuf,
+    pub own: Own,
+    /// Each wakes one of the loops of [`crate::counting`].
+    pub following_due: Notify,
+    pub question_due: Notify,
+    pub sharing_due: Notify,
+    pub upkeep_due: Notify,
+    /// Changes whenever a count may have become more complete.
+    progress: watch::Sender<()>,
+}
+
+impl Inventory {
+    /// The inventory in a node's data folder, for the `run` with this random number. It has yet to be
+    /// [loaded](Self::load).
+    pub(crate) fn open(folder: &Path, run: u64) -> Self {
+        let (state, following_due, question_due, sharing_due, upkeep_due, progress) = Default::default();
+        let (book, folder, own) = (Book::open(folder).into(), folder.into(), Own::new(run));
+        Self { state, book, folder, own, following_due, question_due, sharing_due, upkeep_due, progress }
+    }
+
+    fn book(&self) -> MutexGuard<'_, Book> {
+        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes in the members, the `vaults` to count, and the sweep that this node follows for each vault. Returns
+    /// whether other vaults are counted than before.
+    pub(crate) fn follow(&self, view: &View, vaults: &[VaultId], sweeps: Vec<(VaultTag, Option<Arc<Sweep>>)>) -> bool {
+        let state = &mut *self.state.lock();
+        let counted: BTreeSet<VaultTag> = vaults.iter().take(VAULTS_A_CALL).map(VaultTag::from).collect();
+        let has_lost_sources = state.sources.follow(view);
+        state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !counted.contains(tag)));
+        counted.iter().for_each(|tag| _ = state.vaults.entry(*tag).or_default());
+        for (tag, sweep) in sweeps {
+            let Some(vault) = state.vaults.get_mut(&tag) else { continue };
+            // An ended vault gets a new, empty sweep each time.
+            let is_same = |(one, other): (&Arc<_>, &Arc<Sweep>)| Arc::ptr_eq(one, other) || one == other;
+            if !vault.sweep.as_ref().zip(sweep.as_ref()).map_or(vault.sweep == sweep, is_same) {
+                vault.sweep = sweep;
+                state.unrevised.insert(tag);
+            }
+        }
+        let is_new = !state.counted.iter().eq(&counted);
+        if is_new {
+            state.counted = counted.into_iter().collect();
+            state.sources.ask_all();
+        }
+        if !state.unrevised.is_empty() {
+            self.upkeep_due.notify_one();
+        }
+        let has_written = state.is_loaded && std::mem::take(&mut state.has_unnamed);
+        state.is_whole = state.is_loaded && state.assurance.follow(view, has_written, Instant::now());
+        is_new
+    }
+
+    /// Takes the vaults that are to be [revised](Self::revise).
+    pub(crate) fn take_unrevised(&self) -> BTreeSet<VaultTag> {
+        std::mem::take(&mut self.state.lock().unrevised)
+    }
+
+    /// The vaults whose holders are followed, sorted.
+    pub(crate) fn counted(&self) -> Vec<VaultTag> {
+        self.state.lock().counted.clone()
+    }
+
+    /// The stripes of those vaults.
+    pub(crate) fn len(&self) -> usize {
+        self.state.lock().len()
+    }
+
+    /// Changes with every change of a stripe or its holders.
+    pub(crate) fn version(&self) -> u64 {
+        self.state.lock().version
+    }
+
+    /// What is known of a stripe; `None` if its vault is not counted here, or nobody has told of it.
+    pub(crate) fn known(&self, vault: VaultTag, stripe: &StripeId) -> Option<Known> {
+        let state = self.state.lock();
+        state.counted.binary_search(&vault).ok()?;
+        let class = state.vaults.get(&vault)?.stripes.get(prefix(stripe))?.class;
+        let holder = |number: u16| state.sources.numbered[usize::from(number)];
+        let shards = class.shards.iter().map(|shard| (holder(shard.node), shard.index.into())).collect();
+        Some(Known {
+            need: class.need,
+            scheme: class.scheme,
+            is_placed: class.is_placed(),
+            has_lost: class.has_lost,
+            shards,
+        })
+    }
+
+    /// The nodes that hold shards of the counted vaults.
+    pub(crate) fn holders(&self) -> BTreeSet<NodeId> {
+        let state = self.state.lock();
+        let numbers: BTreeSet<u16> = state.counted().flat_map(|(_, vault)| vault.stripes.holders()).collect();
+        numbers.into_iter().filter_map(|number| state.sources.node(number)).collect()
+    }
+
+    /// The nodes that are up, and may hold other shards than is known. `true` marks those that have been given up.
+    pub(crate) fn unheard(&self, view: &View) -> BTreeMap<NodeId, bool> {
+        let state = self.state.lock();
+        let up = state.sources.current.iter().filter(|(node, _)| view.is_up(node) && !state.counted.is_empty());
+        let unheard = up.filter(|(node, source)| !source.is_counted(view, node));
+        unheard.map(|(node, source)| (*node, source.is_given_up())).collect()
+    }
+
+    /// The number of the last sweep that all stripes of a vault have been held against.
+    pub(crate) fn swept(&self, vault: VaultTag) -> u64 {
+        self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.swept)
+    }
+
+    /// Whether some node is known to be older than 0.4.
+    pub(crate) fn has_older(&self) -> bool {
+        self.state.lock().sources.current.values().flat_map(|source| &source.answered).any(Answered::is_older)
+    }
+
+    /// Has all nodes asked, if an older one is up and was not heard just now.
+    pub(crate) fn ask_older(&self, view: &View) {
+        let is_due = |(node, source): (&NodeId, &Source)| {
+            let is_old = source.heard.is_some_and(|heard| heard.elapsed() >= OLDER_LASTS);
+            is_old && view.is_up(node) && source.answered.as_ref().is_some_and(Answered::is_older)
+        };
+        let is_due = self.state.lock().sources.current.iter().any(is_due);
+        is_due.then(|| self.ask_all());
+    }
+
+    /// Has the older nodes asked about a stripe whose shards may have changed.
+    pub(crate) fn doubt(&self, vault: VaultTag, stripe: StripeId) {
+        if self.state.lock().sources.doubt((self.own.vault_of(&stripe, vault), stripe)) {
+            self.question_due.notify_one();
+        }
+    }
+
+    /// Whether a node is known to be older than 0.4. Such a node does not tell of its changes.
+    pub(crate) fn is_older(&self, node: &NodeId) -> bool {
+        let state = self.state.lock();
+        state.sources.current.get(node).and_then(|source| source.answered.as_ref()).is_some_and(Answered::is_older)
+    }
+
+    /// Has all nodes asked. No count is exact until they have answered.
+    pub(crate) fn ask_all(&self) {
+        self.state.lock().sources.ask_all();
+        self.question_due.notify_one();
+    }
+
+    /// Has a node asked, which says that it holds other shards than before.
+    pub(crate) fn ask(&self, node: &NodeId) {
+        self.state.lock().sources.note_call(node);
+        self.question_due.notify_one();
+    }
+
+    /// The nodes to ask now. Each is asked at least once in a `period`.
+    pub(crate) fn due(&self, view: &View, period: Duration) -> Vec<NodeId> {
+        let state = &mut *self.state.lock();
+        state.note_complete(view);
+        if state.is_loaded && !state.counted.is_empty() {
+            state.sources.due(view, period, Instant::now())
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Begins a question; `None` if the node is no longer to be asked.
+    pub(crate) fn begin(&self, view: &View, node: &NodeId) -> Option<Question> {
+        self.state.lock().sources.begin(view, node, Instant::now())
+    }
+
+    /// Ends a question, which a node has `answered` or not. Returns how many in a row it has not.
+    pub(crate) fn end(&self, node: &NodeId, question: &Question, answered: Option<Answered>) -> u32 {
+        let failures = self.state.lock().sources.end(node, question, answered);
+        self.progress.send_replace(());
+        failures
+    }
+
+    /// Waits until every node that is up has been heard or has failed to answer, and the sweeps are carried out here.
+    pub(crate) async fn settled(&self, view: impl Fn() -> Arc<View>) {
+        let mut progress = self.progress.subscribe();
+        let is_settled = |view: &View| {
+            let state = self.state.lock();
+            let is_swept = |(_, it): (_, &Vault)| it.sweep.as_ref().is_none_or(|sweep| sweep.number() == it.swept);
+            state.is_loaded
+                && (state.counted.is_empty() || state.sources.is_settled(view))
+                && state.counted().all(is_swept)
+        };
+        while !is_settled(&view()) && progress.changed().await.is_ok() {}
+    }
+
+    /// The next ranges from `first` on, with the sums of what a node is known to hold of these `vaults`.
+    pub(crate) fn ranges(&self, node: &NodeId, vaults: &[VaultTag], first: Prefix) -> wire::Ranges {
+        let state = self.state.lock();
+        let span = u64::MAX / (state.len() / STRIPES_A_RANGE).max(1) as u64;
+        let mut ranges = wire::Ranges { first, span, sums: vec![0; RANGES_A_CALL] };
+        let (count, last) = bounds(&ranges).fold((0, first), |(count, _), (_, last)| (count + 1, last));
+        ranges.sums.truncate(count);
+        let vaults = vaults.iter().filter_map(|tag| Some((*tag, state.vaults.get(tag)?, state.sources.number(node)?)));
+        for (tag, vault, node) in vaults {
+            vault.stripes.held_by(node, (first, last), &mut |prefix, scheme, index| {
+                let sum = &mut ranges.sums[span.checked_add(1).map_or(0, |width| (prefix - first) / width) as usize];
+                *sum = sum.wrapping_add(summand(tag, prefix, scheme, index));
+            });
+        }
+        ranges
+    }
+
+    /// Takes in what a node holds of some stripes. Of the `vaults`, it holds nothing else in the `replaced` ranges.
+    /// Returns whether a needed stripe has lost a shard; `None` if some holdings have found no room.
+    pub(crate) fn hear(
+        &self,
+        (node, me): (&NodeId, &NodeId),
+        mut holdings: Vec<Holding>,
+        (vaults, replaced): (&[VaultTag], &[(Prefix, Prefix)]),
+    ) -> Option<bool> {
+        let state = &mut *self.state.lock();
+        let (node, me) = (state.sources.number(node)?, state.sources.number(me).unwrap_or(u16::MAX));
+        let told: BTreeSet<_> =
+            holdings.iter().filter(|_| !replaced.is_empty()).map(|it| (it.vault, it.prefix)).collect();
+        for (vault, stripes) in vaults.iter().filter_map(|tag| Some((*tag, &state.vaults.get(tag)?.stripes))) {
+            for range in replaced {
+                stripes.held_by(node, *range, &mut |prefix, _, _| {
+                    holdings.extend((!told.contains(&(vault, prefix))).then_some(Holding {
+                        vault,
+                        prefix,
+                        shards: None,
+                    }));
+                });
+            }
+        }
+        state.version += u64::from(!holdings.is_empty());
+        let (has_room, mut is_all, mut has_lost) = (state.unproven(Some(node)) < UNPROVEN_LIMIT, true, false);
+        for Holding { vault, prefix, shards } in holdings.iter().filter(|it| state.counted.contains(&it.vault)) {
+            let Some(vault) = state.vaults.get_mut(vault) else { continue };
+            if has_room || shards.is_none() || vault.stripes.need(*prefix).is_some() {
+                has_lost |= vault.hear(*prefix, (node, me), shards.as_ref());
+            } else {
+                is_all = false;
+            }
+        }
+        // The shard may have moved to a node that has not called yet.
+        if has_lost {
+            state.sources.ask_all();
+            self.question_due.notify_one();
+        }
+        is_all.then_some(has_lost)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,97 @@
+//! What a node says that it holds, on the wire and as sums of ranges. Layout: FORMAT.md, "Holdings".
+
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire;
+use smallvec::SmallVec;
+
+use super::stripes::Prefix;
+use crate::store::{Held, ShardState, VaultTag};
+
+/// Most stripes in one reply, and most ranges in one call.
+pub(crate) const STRIPES_A_REPLY: usize = 8192;
+pub(crate) const RANGES_A_CALL: usize = 1024;
+
+/// Most vaults in one call.
+pub(crate) const VAULTS_A_CALL: usize = 1 << 16;
+
+/// What one node holds of one stripe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Holding {
+    pub vault: VaultTag,
+    pub prefix: Prefix,
+    /// `None` if it has no live shard.
+    pub shards: Option<Shards>,
+}
+
+/// A node's live shards of a stripe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Shards {
+    pub scheme: Scheme,
+    pub indices: SmallVec<[u8; 8]>,
+    /// Bytes of the stripe's data; 0 if that is not known.
+    pub bytes: u32,
+    /// The newest sweep that was named for them.
+    pub sweep: u32,
+}
+
+impl Shards {
+    /// The live ones among a stripe's local shards.
+    pub(crate) fn among(held: &[Held]) -> Option<Self> {
+        let live = || held.iter().filter(|held| held.state == ShardState::Live);
+        let &Held { scheme, len, .. } = live().next()?;
+        let sweep = live().map(|held| held.touched).max()?.try_into().unwrap_or(u32::MAX);
+        let indices = live().map(|held| held.index as u8).collect();
+        Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), sweep })
+    }
+}
+
+/// A shard's part of the sum of its range.
+pub(crate) fn summand(vault: VaultTag, prefix: Prefix, scheme: Scheme, index: u8) -> u64 {
+    let shard = (scheme.k() as u64) << 16 | (scheme.m() as u64) << 8 | u64::from(index);
+    (prefix ^ u64::from_le_bytes(vault.0))
+        .wrapping_mul(2 * shard + 1)
+        .rotate_left(29)
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// The first and the last prefix of each of the ranges.
+pub(crate) fn bounds(ranges: &wire::Ranges) -> impl Iterator<Item = (Prefix, Prefix)> + use<> {
+    let span = ranges.span;
+    let from = move |first: Prefix| (first, first.saturating_add(span));
+    std::iter::successors(Some(from(ranges.first)), move |(_, last)| last.checked_add(1).map(from))
+        .take(ranges.sums.len())
+}
+
+/// Encodes holdings of these sorted `vaults`.
+pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
+    let mut encoder = Encoder::new();
+    for Holding { vault, prefix, shards } in all {
+        let Ok(place) = vaults.binary_search(vault) else { continue };
+        encoder.varint(place as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
+        if let Some(Shards { scheme, bytes, sweep, .. }) = shards {
+            encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*sweep).into());
+        }
+    }
+    encoder.into_bytes()
+}
+
+pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, DecodeError> {
+    let (mut decoder, mut all) = (Decoder::new(lines), Vec::new());
+    let invalid = |field| DecodeError::Invalid { field, why: "out of range" };
+    while decoder.left() > 0 {
+        let place = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < STRIPES_A_REPLY);
+        let vault = *place.and_then(|place| vaults.get(place)).ok_or(invalid("vault"))?;
+        let (prefix, indices) =
+            (decoder.u64("prefix")?, decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?);
+        let mut shards = None;
+        if !indices.is_empty() {
+            let scheme =
+                Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
+            let (bytes, sweep) = (decoder.u32("bytes")?, decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX));
+            shards = Some(Shards { scheme, indices: indices.into(), bytes, sweep });
+        }
+        all.push(Holding { vault, prefix, shards });
+    }
+    Ok(all)
+}

@@ -1,0 +1,124 @@
+//! The file that keeps the holders over a restart. Layout: FORMAT.md, "Holders".
+//!
+//! It spares the peers from sending all that they hold, and tells repair what lies on sleeping nodes. Nothing counts on
+//! its word: each node is compared anew first. So it may be old, damaged or missing.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+use potluck_proto::durable;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::{ID_LEN, NodeId};
+use potluck_proto::stripe::Scheme;
+
+use super::stripes::{Prefix, Shard, Stripe};
+use super::{Inventory, ROWS_A_LOCK};
+use crate::store::VaultTag;
+
+/// Its name in the data folder.
+const FILE: &str = "holders";
+
+/// Newest version of its format.
+const VERSION: u16 = 1;
+
+/// Most bytes of a block, and those of the checksum that follows it.
+const BLOCK_LIMIT: u32 = 16 << 20;
+const CHECKSUM: usize = 8;
+
+impl Inventory {
+    /// Saves the holders, if they have changed. Blocks on the disk.
+    pub(crate) fn save(&self) -> io::Result<()> {
+        let (version, nodes, vaults) = {
+            let state = self.state.lock();
+            if !state.is_loaded || state.saved == state.version {
+                return Ok(());
+            }
+            (state.version, Vec::from_iter(state.sources.numbered.iter().flat_map(|it| it.0)), state.counted.clone())
+        };
+        durable::replace_by(&self.folder.join(FILE), |file| {
+            let mut file = BufWriter::new(file);
+            write_block(&mut file, &[&VERSION.to_le_bytes(), &nodes[..]].concat())?;
+            for vault in vaults {
+                let mut next = Some(0);
+                while let Some(first) = next {
+                    let mut encoder = Encoder::new();
+                    next = self.encode_rows(vault, first, encoder.raw(&vault.0));
+                    write_block(&mut file, encoder.as_slice())?;
+                }
+            }
+            file.flush()
+        })?;
+        self.state.lock().saved = version;
+        Ok(())
+    }
+
+    /// Encodes some rows from `first` on. Returns where to go on.
+    fn encode_rows(&self, vault: VaultTag, first: Prefix, encoder: &mut Encoder) -> Option<Prefix> {
+        let state = self.state.lock();
+        let mut rows = state.vaults.get(&vault)?.stripes.from(first);
+        for (prefix, Stripe { class, bytes, sweep }) in rows.by_ref().take(ROWS_A_LOCK) {
+            let Some(scheme) = class.scheme else { continue };
+            encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(sweep.into());
+            encoder.u8(class.has_lost.into()).varint(class.shards.len() as u64);
+            class.shards.iter().for_each(|shard| _ = encoder.varint(shard.node.into()).u8(shard.index));
+        }
+        rows.next().map(|(next, _)| next)
+    }
+
+    /// Reads the saved holders, up to the first damage. Blocks on the disk.
+    pub(super) fn load_holders(&self) -> io::Result<()> {
+        let mut file = match File::open(self.folder.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => BufReader::new(file?),
+        };
+        let front = read_block(&mut file)?.unwrap_or_default();
+        let nodes = front.strip_prefix(&VERSION.to_le_bytes()).ok_or(io::ErrorKind::InvalidData)?.chunks_exact(ID_LEN);
+        let numbers: Vec<_> = nodes.map(|id| self.state.lock().sources.number(&NodeId::from_slice(id)?)).collect();
+        while let Some(block) = read_block(&mut file)? {
+            self.decode_rows(&block, &numbers).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        }
+        Ok(())
+    }
+
+    /// `numbers` gives the present number for each node of the file.
+    fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
+        let (mut decoder, state) = (Decoder::new(block), &mut *self.state.lock());
+        let tag = VaultTag(decoder.array("vault")?);
+        let Some(vault) = state.vaults.get_mut(&tag).filter(|_| state.counted.contains(&tag)) else { return Ok(()) };
+        while decoder.left() > 0 {
+            let (prefix, k, m) = (decoder.u64("prefix")?, decoder.u8("k")?, decoder.u8("m")?);
+            let (bytes, sweep) = (decoder.u32("bytes")?, decoder.varint("sweep")? as u32);
+            // A commit may have listed it since the start.
+            let mut stripe = vault.stripes.get(prefix).unwrap_or(Stripe { bytes, sweep, ..Stripe::default() });
+            stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
+            stripe.class.has_lost = decoder.u8("loss")? != 0;
+            for _ in 0..decoder.count("shards", decoder.left())? {
+                let (node, index) = (numbers.get(decoder.varint("node")? as usize).copied(), decoder.u8("index")?);
+                stripe.class.has_lost |= node.flatten().is_none();
+                stripe.class.shards.extend(node.flatten().map(|node| Shard { node, index }));
+            }
+            vault.put(prefix, stripe);
+        }
+        Ok(())
+    }
+}
+
+fn write_block(file: &mut impl Write, block: &[u8]) -> io::Result<()> {
+    file.write_all(&(block.len() as u32).to_le_bytes())?;
+    file.write_all(block)?;
+    file.write_all(&blake3::hash(block).as_bytes()[..CHECKSUM])
+}
+
+/// `None` at the end of the file.
+fn read_block(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+    let (mut len, mut block) = ([0; 4], Vec::new());
+    match file.read_exact(&mut len) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    let mut checksum = [0; CHECKSUM];
+    file.by_ref().take(u32::from_le_bytes(len).min(BLOCK_LIMIT).into()).read_to_end(&mut block)?;
+    file.read_exact(&mut checksum)?;
+    let is_sound = blake3::hash(&block).as_bytes().starts_with(&checksum);
+    is_sound.then_some(Some(block)).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}

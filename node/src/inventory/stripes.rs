@@ -1,0 +1,272 @@
+//! One vault's stripes and their holders, in 28 bytes for each stripe.
+//!
+//! In a club, nearly all stripes have one of a few sets of holders. So a row only points to its *class*, and a count
+//! reads the classes, not the rows.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use potluck_proto::id::{ID_LEN, StripeId};
+use potluck_proto::stripe::Scheme;
+use smallvec::SmallVec;
+
+use crate::store::segments::pages::{self, Pages};
+
+/// The first eight bytes of a stripe's id. Sweeps name stripes so too.
+pub(crate) type Prefix = u64;
+
+/// A row has room for so many different indices, each below this number.
+const PACKED: u8 = 16;
+
+pub(crate) fn prefix(stripe: &StripeId) -> Prefix {
+    stripe.0.first_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+/// The lowest id with this prefix.
+pub(crate) fn lowest(prefix: Prefix) -> StripeId {
+    let mut id = [0; ID_LEN];
+    id[..8].copy_from_slice(&prefix.to_be_bytes());
+    StripeId(id)
+}
+
+/// Whether the vault needs a stripe.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) enum Need {
+    /// Its put was acknowledged.
+    Listed,
+    /// Only its holders have told of it.
+    #[default]
+    Unlisted,
+    /// A sweep leaves it out.
+    Dropped,
+}
+
+/// A live shard on the node with this number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Shard {
+    pub node: u16,
+    pub index: u8,
+}
+
+/// What stripes can have in common.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Class {
+    pub need: Need,
+    /// `None` until a holder has told of the stripe.
+    pub scheme: Option<Scheme>,
+    /// It has lost a shard since it last had n holders. Otherwise a missing one may be on a node that has not told yet.
+    pub has_lost: bool,
+    /// Sorted. In a stored class, the indices may be renumbered: only their equality has a meaning there.
+    pub shards: SmallVec<[Shard; 16]>,
+}
+
+/// All that is known of a stripe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Stripe {
+    pub class: Class,
+    /// Bytes of its data; 0 if that is not known.
+    pub bytes: u32,
+    /// It is needed until a later sweep does not list it.
+    pub sweep: u32,
+}
+
+#[derive(Clone, Copy)]
+#[repr(C, packed(4))]
+struct Row {
+    prefix: Prefix,
+    /// The real index for each of the class's renumbered ones, in four bits.
+    indices: u64,
+    bytes: u32,
+    sweep: u32,
+    class: u32,
+}
+
+impl pages::Row for Row {
+    type Key = Prefix;
+
+    fn key(&self) -> Prefix {
+        self.prefix
+    }
+}
+
+/// A class, and the sum of its rows. It is free if it has none.
+struct Slot {
+    class: Arc<Class>,
+    stripes: usize,
+    bytes: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Stripes {
+    rows: Pages<Row>,
+    slots: Vec<Slot>,
+    free: Vec<u32>,
+    numbers: HashMap<Arc<Class>, u32>,
+    /// For each node, the number of classes that have it as a holder.
+    holders: BTreeMap<u16, usize>,
+    len: usize,
+    version: u64,
+    /// The rows that rest on one party's word: listed ones without a holder under `None`, and the others under their
+    /// only holder.
+    unproven: BTreeMap<Option<u16>, usize>,
+}
+
+impl Class {
+    /// Whether a row keeps the indices. Otherwise they stay in the class.
+    fn is_packed(&self) -> bool {
+        self.scheme.is_some_and(|scheme| scheme.n() <= PACKED.into())
+    }
+
+    /// The different holders.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = u16> {
+        self.shards.chunk_by(|one, other| one.node == other.node).map(|same| same[0].node)
+    }
+
+    /// Whether so many hold it that its put was acknowledged, if its writer was still there.
+    pub(crate) fn is_placed(&self) -> bool {
+        self.scheme.is_some_and(|scheme| self.holders().count() >= scheme.degraded_minimum())
+    }
+
+    /// The one party on whose word such a row rests, if there is only one.
+    fn sole_witness(&self) -> Option<Option<u16>> {
+        let (first, last) = (self.shards.first().map(|it| it.node), self.shards.last().map(|it| it.node));
+        (first == last && first.is_none() == (self.need == Need::Listed)).then_some(first)
+    }
+}
+
+impl Stripes {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Changes with every change of a stripe.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// The nodes that hold some shard.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = u16> {
+        self.holders.iter().filter(|(_, classes)| **classes > 0).map(|(node, _)| *node)
+    }
+
+    /// How many rows rest on the word of this holder alone, or for `None` on that of a writer or a replica.
+    pub(crate) fn unproven(&self, witness: Option<u16>) -> usize {
+        self.unproven.get(&witness).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn get(&self, prefix: Prefix) -> Option<Stripe> {
+        self.rows.get(&prefix).map(|row| self.unpack(row))
+    }
+
+    pub(crate) fn need(&self, prefix: Prefix) -> Option<Need> {
+        self.rows.get(&prefix).map(|row| self.class(row).need)
+    }
+
+    /// The stripes from this prefix on, in order.
+    pub(crate) fn from(&self, first: Prefix) -> impl Iterator<Item = (Prefix, Stripe)> {
+        self.rows.from(Bound::Included(first)).map(|row| (row.prefix, self.unpack(row)))
+    }
+
+    /// Calls `each` with the scheme and index of every shard that a node holds in a range.
+    pub(crate) fn held_by(&self, node: u16, (first, last): (Prefix, Prefix), each: &mut dyn FnMut(Prefix, Scheme, u8)) {
+        for row in self.rows.from(Bound::Included(first)) {
+            if row.prefix > last {
+                return;
+            }
+            let class = self.class(row);
+            for shard in class.shards.as_slice() {
+                if let (true, Some(scheme)) = (shard.node == node, class.scheme) {
+                    each(row.prefix, scheme, index_in(row, class, *shard));
+                }
+            }
+        }
+    }
+
+    /// Each class, with the number and the bytes of its stripes.
+    pub(crate) fn classes(&self) -> impl Iterator<Item = (&Class, usize, u64)> {
+        self.slots.iter().filter(|slot| slot.stripes > 0).map(|slot| (&*slot.class, slot.stripes, slot.bytes))
+    }
+
+    /// Replaces what is known of a stripe. One that is neither listed nor held is forgotten.
+    pub(crate) fn set(&mut self, prefix: Prefix, Stripe { mut class, bytes, sweep }: Stripe) {
+        let n = class.scheme.map_or(0, Scheme::n);
+        class.shards.retain(|shard| usize::from(shard.index) < n);
+        let before = if class.shards.is_empty() && class.need != Need::Listed {
+            self.rows.remove(&prefix)
+        } else {
+            class.shards.sort_unstable();
+            class.shards.dedup();
+            class.has_lost &= class.holders().count() < n;
+            let indices = renumber(&mut class);
+            let class = self.enter(class, bytes);
+            self.rows.insert(Row { prefix, indices, bytes, sweep, class })
+        };
+        before.inspect(|row| self.leave(row));
+        self.version += 1;
+    }
+
+    fn class(&self, row: &Row) -> &Class {
+        &self.slots[row.class as usize].class
+    }
+
+    fn unpack(&self, row: &Row) -> Stripe {
+        let stored = self.class(row);
+        let mut class = Class { shards: SmallVec::from_slice(&stored.shards), ..*stored };
+        class.shards.iter_mut().for_each(|shard| shard.index = index_in(row, stored, *shard));
+        Stripe { class, bytes: row.bytes, sweep: row.sweep }
+    }
+
+    /// Adds a row to its class, and returns the number of that.
+    fn enter(&mut self, class: Class, bytes: u32) -> u32 {
+        if let Some(witness) = class.sole_witness() {
+            *self.unproven.entry(witness).or_default() += 1;
+        }
+        let number = self.numbers.get(&class).copied().unwrap_or_else(|| {
+            class.holders().for_each(|node| *self.holders.entry(node).or_default() += 1);
+            let slot = Slot { class: Arc::new(class), stripes: 0, bytes: 0 };
+            let number = self.free.pop().unwrap_or(self.slots.len() as u32);
+            self.numbers.insert(slot.class.clone(), number);
+            match self.slots.get_mut(number as usize) {
+                Some(free) => *free = slot,
+                None => self.slots.push(slot),
+            }
+            number
+        });
+        let slot = &mut self.slots[number as usize];
+        (slot.stripes, slot.bytes, self.len) = (slot.stripes + 1, slot.bytes + u64::from(bytes), self.len + 1);
+        number
+    }
+
+    fn leave(&mut self, row: &Row) {
+        let slot = &mut self.slots[row.class as usize];
+        (slot.stripes, slot.bytes, self.len) = (slot.stripes - 1, slot.bytes - u64::from(row.bytes), self.len - 1);
+        if let Some(witness) = slot.class.sole_witness() {
+            self.unproven.entry(witness).and_modify(|rows| *rows -= 1);
+        }
+        if slot.stripes == 0 {
+            slot.class.holders().for_each(|node| *self.holders.entry(node).or_default() -= 1);
+            self.numbers.remove(&slot.class);
+            self.free.push(row.class);
+        }
+    }
+}
+
+/// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
+fn renumber(class: &mut Class) -> u64 {
+    let (mut numbers, mut count, mut indices) = ([None; PACKED as usize], 0, 0);
+    if class.is_packed() {
+        for shard in class.shards.as_mut_slice() {
+            shard.index = *numbers[usize::from(shard.index)].get_or_insert_with(|| {
+                indices |= u64::from(shard.index) << (4 * count);
+                count += 1;
+                count - 1
+            });
+        }
+    }
+    indices
+}
+
+fn index_in(row: &Row, class: &Class, shard: Shard) -> u8 {
+    if class.is_packed() { (row.indices >> (4 * shard.index)) as u8 % PACKED } else { shard.index }
+}

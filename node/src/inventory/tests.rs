@@ -1,0 +1,238 @@
+//! The inventory's files, its rules, and its count against a plain model.
+
+use potluck_proto::cert::MemberCert;
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{MemberRecord, MemberTable};
+use proptest::collection::{btree_set, vec};
+use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+
+use super::book::pages;
+use super::holdings::Shards;
+use super::*;
+
+const VAULT: VaultId = VaultId([7; 32]);
+const TAG: VaultTag = VaultTag([7; 8]);
+
+/// An inventory in a cluster of six nodes, which are numbered in the order of their ids.
+struct Club {
+    inventory: Inventory,
+    view: View,
+    ids: Vec<NodeId>,
+}
+
+impl Club {
+    fn open(folder: &Path) -> Self {
+        let cluster = SecretKey::from_seed(&[0; 32]);
+        let mut table = MemberTable::new(cluster.public().into());
+        for key in (1..=6).map(|seed| SecretKey::from_seed(&[seed; 32])) {
+            let (cert, capacity) = (MemberCert::issue(&cluster, key.public().into(), "", 0, 0), 1 << 30);
+            let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
+            table.add_record(
+                MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software }
+                    .sign(&key),
+            );
+        }
+        let (ids, now) = (Vec::from_iter(table.electors()), Instant::now());
+        let view = View::new(ids[0], &table, Arc::new(table.ring()), ids.iter().map(|node| (*node, now)).collect());
+        let inventory = Inventory::open(folder, 1);
+        inventory.follow(&view, &[VAULT], Vec::new());
+        inventory.load();
+        Self { inventory, view, ids }
+    }
+
+    fn listed(&self) -> Vec<(u8, u64)> {
+        let lines =
+            pages(0..self.inventory.lines()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
+        BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.sweep))).into_iter().collect()
+    }
+
+    fn sweep(&self, number: u64, alive: &[u8]) {
+        let sweep = Sweep::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
+        self.inventory.follow(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(sweep)))]);
+        self.inventory.take_unrevised().into_iter().for_each(|vault| self.inventory.revise(vault).unwrap());
+    }
+
+    fn hear(&self, node: usize, all: Vec<Holding>, replaced: &[(Prefix, Prefix)]) -> Option<bool> {
+        self.inventory.hear((&self.ids[node], &self.ids[0]), all, (&[TAG], replaced))
+    }
+
+    fn holds(&self, node: usize, stripe: u8, indices: &[u8]) -> Option<bool> {
+        self.hear(node, vec![holding(prefix(&StripeId([stripe; 32])), indices)], &[])
+    }
+
+    fn holders(&self, stripe: u8) -> Vec<(usize, usize)> {
+        let shards = self.inventory.known(TAG, &StripeId([stripe; 32])).map(|known| known.shards).unwrap_or_default();
+        shards.iter().map(|(node, index)| (self.ids.binary_search(node).unwrap(), *index)).collect()
+    }
+
+    /// The count's sets, after these nodes have answered.
+    fn sets(&self, answering: impl IntoIterator<Item = usize>) -> Vec<wire::HolderSet> {
+        for node in answering.into_iter().map(|node| self.ids[node]) {
+            let (cursor, sweeps) = (sources::Cursor { run: 1, next: 0 }, BTreeMap::new());
+            let answered = Answered { cursor, sweeps, compared: Instant::now(), is_partial: false };
+            self.inventory.end(&node, &self.inventory.begin(&self.view, &node).unwrap(), Some(answered));
+        }
+        self.inventory.count(&self.view, &BTreeSet::new(), false).vaults.remove(0).sets
+    }
+}
+
+fn enrolled(byte: u8, sweep: u64) -> Enrolled {
+    Enrolled { stripe: StripeId([byte; 32]), sweep, bytes: 0x0102 }
+}
+
+/// Shards of a stripe of 2+2.
+fn holding(prefix: Prefix, indices: &[u8]) -> Holding {
+    let shards = Shards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, sweep: 0 };
+    Holding { vault: TAG, prefix, shards: (!indices.is_empty()).then_some(shards) }
+}
+
+/// Golden: FORMAT.md, "Inventory".
+#[test]
+fn the_book_is_as_documented_and_damage_costs_only_its_line() {
+    let folder = tempfile::tempdir().unwrap();
+    let (open, file) = (|| Club::open(folder.path()), folder.path().join("rolls"));
+    let club = open();
+    club.inventory.list(TAG, &[enrolled(1, 3)]);
+    let fields = [&[7; 8][..], &[1; 32], &3u64.to_le_bytes(), &[2, 1, 0, 0]].concat();
+    assert_eq!(std::fs::read(&file).unwrap(), [&[1, 0], &fields[..], &blake3::hash(&fields).as_bytes()[..4]].concat());
+    club.inventory.list(TAG, &[enrolled(2, 0), enrolled(1, 2), enrolled(3, 0), enrolled(3, 5)]);
+    assert_eq!(open().listed(), [(1, 3), (2, 0), (3, 5)]);
+
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[2 + 56 + 9] ^= 1;
+    std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
+    let club = open();
+    assert_eq!(club.listed(), [(1, 3), (3, 0)]);
+    club.inventory.list(TAG, &[enrolled(4, 0)]);
+    assert_eq!(open().listed(), [(1, 3), (3, 0), (4, 0)]);
+}
+
+#[test]
+fn a_sweep_takes_stripes_off_the_list_and_out_of_its_sums_and_the_book_shrinks() {
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [ours, theirs] = folders.each_ref().map(|folder| Club::open(folder.path()));
+    (0..50).for_each(|sweep| _ = ours.inventory.list(TAG, &Vec::from_iter((0..99).map(|it| enrolled(it, sweep)))));
+    ours.inventory.list(TAG, &[enrolled(200, 50)]);
+    theirs.inventory.list(TAG, &[enrolled(9, 0), enrolled(200, 0)]);
+    let differing = || {
+        let [ours, theirs] = [&ours, &theirs].map(|club| club.inventory.sums(TAG).unwrap());
+        Vec::from_iter((0..256).filter(|first| ours[*first] != theirs[*first]))
+    };
+    assert_eq!(differing().len(), 97, "the sum of the stripe of zeros is zero");
+    ours.sweep(50, &[9]);
+    assert_eq!((differing(), ours.listed()), (vec![], vec![(9, 49), (200, 50)]));
+    assert_eq!(std::fs::metadata(folders[0].path().join("rolls")).unwrap().len(), 2 + 2 * 56);
+}
+
+#[test]
+fn a_stripe_counts_once_it_is_listed_or_placed_and_until_it_is_swept() {
+    let folder = tempfile::tempdir().unwrap();
+    let club = Club::open(folder.path());
+    let holders = || Vec::from_iter(club.sets(0..6).into_iter().map(|set| set.holders));
+    club.holds(1, 5, &[0]);
+    club.holds(2, 5, &[1]);
+    assert!(holders().is_empty(), "a refused put leaves as much");
+    club.holds(3, 5, &[2]);
+    club.inventory.list(TAG, &[enrolled(6, 0)]);
+    assert_eq!(holders(), [vec![], vec![1, 2, 3]]);
+    assert_eq!([club.holds(4, 5, &[3]), club.holds(1, 5, &[])], [Some(false), Some(true)]);
+    club.sweep(1, &[]);
+    assert!(holders().is_empty());
+    assert_eq!(club.holds(2, 5, &[]), Some(false), "nobody misses a pruned shard");
+}
+
+#[test]
+fn a_comparison_replaces_only_its_ranges_and_then_the_sums_agree() {
+    let folder = tempfile::tempdir().unwrap();
+    let (club, scheme) = (Club::open(folder.path()), Scheme::new(2, 2).unwrap());
+    let all = Vec::from_iter((0..1000).map(|number| u64::MAX / 1000 * number));
+    club.hear(1, all.iter().map(|prefix| holding(*prefix, &[1])).collect(), &[]);
+    let bounds = Vec::from_iter(bounds(&club.inventory.ranges(&club.ids[1], &[TAG], 0)));
+    assert_eq!((bounds.len(), bounds[6].1), (7, u64::MAX));
+    assert_eq!(club.hear(1, vec![holding(all[1], &[3])], &bounds[..1]), Some(true));
+    let kept = all.iter().filter(|it| **it > bounds[0].1).map(|prefix| summand(TAG, *prefix, scheme, 1));
+    let sums = club.inventory.ranges(&club.ids[1], &[TAG], 0).sums;
+    assert_eq!(
+        sums.into_iter().fold(0, u64::wrapping_add),
+        kept.fold(summand(TAG, all[1], scheme, 3), u64::wrapping_add)
+    );
+}
+
+/// Golden: FORMAT.md, "Holders" and "Holdings".
+#[test]
+fn the_holders_outlast_a_restart_but_count_only_after_their_answer() {
+    let folder = tempfile::tempdir().unwrap();
+    let (club, file) = (Club::open(folder.path()), folder.path().join("holders"));
+    club.inventory.list(TAG, &[enrolled(5, 0)]);
+    club.holds(1, 5, &[0]);
+    club.holds(4, 5, &[1, 3]);
+    club.inventory.save().unwrap();
+    let block = |it: Vec<u8>| [&(it.len() as u32).to_le_bytes(), &it[..], &blake3::hash(&it).as_bytes()[..8]].concat();
+    let front = [1, 0].into_iter().chain(club.ids.iter().flat_map(|node| node.0)).collect();
+    let rows = [&[7; 8][..], &[5; 8], &[2, 2, 232, 3, 0, 0, 0, 0, 3, 1, 0, 4, 1, 4, 3]].concat();
+    let saved = std::fs::read(&file).unwrap();
+    assert_eq!(saved, [block(front), block(rows)].concat());
+    let line = [0, 5, 0, 0, 0, 0, 0, 0, 0, 2, 1, 3, 2, 2, 232, 3, 0, 0, 0];
+    assert_eq!(holdings::encode(&[TAG], &[holding(5, &[1, 3])]), line);
+
+    let club = Club::open(folder.path());
+    assert_eq!(club.holders(5), [(1, 0), (4, 1), (4, 3)]);
+    assert!(club.inventory.count(&club.view, &BTreeSet::new(), false).sources.iter().all(|it| !it.is_counted));
+    for at in 0..saved.len() {
+        let mut damaged = saved.clone();
+        damaged[at] ^= 0x40;
+        std::fs::write(&file, if at % 2 == 0 { &damaged } else { &saved[..at] }).unwrap();
+        let club = Club::open(folder.path());
+        assert_eq!((club.holders(5), club.listed()), (vec![], vec![(5, 0)]), "byte {at}");
+    }
+}
+
+#[test]
+fn one_party_alone_cannot_fill_the_memory_and_real_stripes_have_no_limit() {
+    let folder = tempfile::tempdir().unwrap();
+    let club = Club::open(folder.path());
+    let claims = |node, range: std::ops::Range<usize>| {
+        club.hear(node, range.map(|prefix| holding(prefix as u64, &[node as u8])).collect(), &[])
+    };
+    assert_eq!([claims(1, 0..UNPROVEN_LIMIT), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false), None]);
+    assert_eq!([claims(2, 0..9), claims(1, UNPROVEN_LIMIT..UNPROVEN_LIMIT + 9)], [Some(false); 2]);
+    assert!(club.inventory.list(TAG, &[enrolled(255, 0)]));
+    assert_eq!(club.inventory.len(), UNPROVEN_LIMIT + 10);
+}
+
+proptest! {
+    #[test]
+    fn a_count_never_exceeds_the_truth_and_is_exact_without_copies(
+        stripes in vec(vec(btree_set(0..4_u8, 0..3), 6), 1..14),
+        counted in btree_set(0..6_usize, 0..7),
+        gone in btree_set(0..6_usize, 0..3),
+    ) {
+        let folder = tempfile::tempdir().unwrap();
+        let club = Club::open(folder.path());
+        for (holders, stripe) in stripes.iter().zip(1..) {
+            club.inventory.state.lock().vaults.get_mut(&TAG).unwrap().list(&StripeId([stripe; 32]), 0, 0);
+            holders.iter().enumerate().for_each(|(node, held)| _ = club.holds(node, stripe, &Vec::from_iter(held.clone())));
+            let shards = holders.iter().enumerate().flat_map(|(node, it)| it.iter().map(move |it| (node, usize::from(*it))));
+            prop_assert_eq!(club.holders(stripe), Vec::from_iter(shards));
+        }
+        let sets = club.sets(counted.iter().copied());
+        let claim = |up: &BTreeSet<usize>| {
+            let there = |set: &wire::HolderSet| set.holders.iter().filter(|it| up.contains(&(**it as usize))).count();
+            sets.iter().map(|set| there(set) as i64 - i64::from(set.needed)).min().unwrap()
+        };
+        let can_read = |up: &BTreeSet<usize>| {
+            stripes.iter().all(|holders| BTreeSet::from_iter(up.iter().flat_map(|node| &holders[*node])).len() >= 2)
+        };
+        prop_assert_eq!(claim(&counted) >= 0, can_read(&counted));
+        let left = &counted - &gone;
+        prop_assert!(claim(&left) < 0 || can_read(&left));
+        prop_assert!(claim(&left) >= claim(&counted) - gone.len() as i64);
+    }
+
+    #[test]
+    fn any_lines_are_decoded_or_refused(lines in vec(any::<u8>(), 0..99)) {
+        if let Ok(all) = holdings::decode(&[TAG], &lines) {
+            prop_assert_eq!(holdings::decode(&[TAG], &holdings::encode(&[TAG], &all)), Ok(all));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! One vault's part of the inventory: the rules by which stripes come, change their holders, and go.
+
+use std::sync::Arc;
+
+use potluck_proto::id::StripeId;
+use potluck_proto::sweep::Sweep;
+
+use super::holdings::Shards;
+use super::stripes::{Need, Prefix, Shard, Stripe, Stripes, lowest, prefix};
+
+pub(super) struct Vault {
+    pub stripes: Stripes,
+    /// A fingerprint of the listed stripes: see `Enroll.sums` in the wire schema.
+    pub sums: Vec<u64>,
+    /// The sweep that this node follows, and the number of the last that all stripes have been held against.
+    pub sweep: Option<Arc<Sweep>>,
+    pub swept: u64,
+}
+
+impl Default for Vault {
+    fn default() -> Self {
+        Self { stripes: Stripes::default(), sums: vec![0; 256], sweep: None, swept: 0 }
+    }
+}
+
+impl Vault {
+    /// Whether the sweep leaves out a stripe that was needed at the sweep with this `number`.
+    pub(super) fn drops(&self, prefix: Prefix, number: u32) -> bool {
+        self.sweep.as_ref().is_some_and(|sweep| sweep.condemns(&lowest(prefix), number.into(), number.into()))
+    }
+
+    /// Lists a stripe. Returns how it stood before, unless that is no news.
+    pub(super) fn list(&mut self, id: &StripeId, sweep: u32, bytes: u32) -> Option<Stripe> {
+        let before = self.stripes.get(prefix(id)).unwrap_or_default();
+        let is_listed = before.class.need == Need::Listed;
+        if (is_listed && sweep <= before.sweep) || self.drops(prefix(id), sweep) {
+            return None;
+        }
+        if !is_listed {
+            self.toggle(id);
+        }
+        let mut stripe = Stripe { sweep, bytes: before.bytes.max(bytes), ..before.clone() };
+        stripe.class.need = Need::Listed;
+        self.stripes.set(prefix(id), stripe);
+        Some(before)
+    }
+
+    /// Adds a stripe to the sums, or takes it out.
+    pub(super) fn toggle(&mut self, StripeId(id): &StripeId) {
+        self.sums[usize::from(id[0])] ^= id[8..].first_chunk().copied().map_or(0, u64::from_le_bytes);
+    }
+
+    /// Takes in what a `node` holds of a stripe. Returns whether a needed stripe has lost a shard.
+    pub(super) fn hear(&mut self, prefix: Prefix, (node, me): (u16, u16), shards: Option<&Shards>) -> bool {
+        let before = self.stripes.get(prefix).unwrap_or_default();
+        let mut stripe = before.clone();
+        stripe.class.shards.retain(|shard| shard.node != node);
+        if let Some(Shards { scheme, indices, bytes, sweep }) = shards {
+            // This node has read the header. Others only claim what it says.
+            if !stripe.class.holders().any(|holder| holder == me) {
+                stripe.class.scheme = Some(*scheme);
+                stripe.bytes = if *bytes > 0 { *bytes } else { stripe.bytes };
+            }
+            stripe.class.shards.extend(indices.iter().map(|index| Shard { node, index: *index }));
+            stripe.class.shards.sort_unstable();
+            // A holder cannot keep a listed stripe from being pruned.
+            if stripe.class.need != Need::Listed {
+                stripe.sweep = stripe.sweep.max(*sweep);
+            }
+        }
+        let has_lost = before.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
+        stripe.class.has_lost |= has_lost;
+        if stripe != before {
+            self.put(prefix, stripe);
+        }
+        has_lost && before.class.need != Need::Dropped
+    }
+
+    /// Stores a stripe. One that is not listed gets the need that the sweep gives it.
+    pub(super) fn put(&mut self, prefix: Prefix, mut stripe: Stripe) {
+        if stripe.class.need != Need::Listed {
+            stripe.class.need = if self.drops(prefix, stripe.sweep) { Need::Dropped } else { Need::Unlisted };
+        }
+        self.stripes.set(prefix, stripe);
+    }
+
+    /// Holds up to `limit` stripes from `first` on against the sweep, and forgets the holders that `keep` rejects. Adds
+    /// those that are no longer listed to `dropped`. Returns where to go on.
+    pub(super) fn revise(
+        &mut self,
+        (first, limit): (Prefix, usize),
+        keep: &dyn Fn(u16) -> bool,
+        dropped: &mut Vec<Prefix>,
+    ) -> Option<Prefix> {
+        let mut page: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
+        let next = page.drain(limit.min(page.len())..).next().map(|(next, _)| next);
+        for (prefix, mut stripe) in page {
+            let (is_dropped, held) = (self.drops(prefix, stripe.sweep), stripe.class.shards.len());
+            stripe.class.shards.retain(|shard| keep(shard.node));
+            if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == Need::Dropped) {
+                continue;
+            }
+            stripe.class.has_lost |= stripe.class.shards.len() < held;
+            if is_dropped && std::mem::replace(&mut stripe.class.need, Need::Dropped) == Need::Listed {
+                dropped.push(prefix);
+            }
+            self.put(prefix, stripe);
+        }
+        next
+    }
+}

@@ -1,0 +1,95 @@
+//! Takes a stripe's holders from the inventory, so that no node has to be asked for them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use super::{GONE, Holder, Locations, Place, Standing, Stripe, UNKNOWN};
+
+/// How a stripe's holders stand, with one holder for each shard.
+pub(crate) struct Recalled {
+    places: SmallVec<[Place; 16]>,
+    /// The first holder along the walk that is up, and how many are up.
+    pub first: Option<NodeId>,
+    pub there: usize,
+    /// Since when each of the absent ones is away.
+    away: SmallVec<[Instant; 4]>,
+}
+
+impl Recalled {
+    /// The holders that have been away for less than `nap`.
+    pub(crate) fn asleep(&self, nap: Duration, now: Instant) -> impl Iterator<Item = Instant> {
+        self.away.iter().copied().filter(move |since| now.saturating_duration_since(*since) < nap)
+    }
+}
+
+impl Locations {
+    /// Takes in a node that the inventory may name. It counts as away `since` then, until it is [heard](Self::heard).
+    pub(crate) fn meet(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
+        if !self.numbers.contains_key(&node) {
+            let since = since();
+            let holder = Holder { node, lineage: Some(Bytes::new()), up_since: since, standing: Standing::Away(since) };
+            self.add(holder).inspect(|number| _ = self.numbers.insert(node, *number));
+        }
+    }
+
+    /// Weighs a stripe's `shards`, which are in the order of its walk.
+    pub(crate) fn recall(&self, shards: &[(NodeId, usize)]) -> Recalled {
+        let mut recalled = Recalled { places: SmallVec::new(), first: None, there: 0, away: SmallVec::new() };
+        let (mut taken, mut absent) = (0_u128, SmallVec::<[(Place, Instant); 4]>::new());
+        let mut take = |places: &mut SmallVec<[Place; 16]>, place: Place| {
+            let is_free = taken >> place.index & 1 == 0 && places.iter().all(|other| other.holder != place.holder);
+            if is_free {
+                taken |= 1 << place.index;
+                places.push(place);
+            }
+            is_free
+        };
+        for (node, index) in shards {
+            let Some(number) = self.numbers.get(node) else { continue };
+            let place = Place { holder: *number, index: *index as u8, is_stale: false };
+            match self.holders[usize::from(*number)].standing {
+                Standing::There if take(&mut recalled.places, place) => {
+                    recalled.first.get_or_insert(*node);
+                    recalled.there += 1;
+                }
+                Standing::Away(since) => absent.push((place, since)),
+                Standing::There | Standing::Lost | Standing::Unheard => {}
+            }
+        }
+        // Of two sleepers with the same shard, repair waits for the one that has gone last.
+        absent.sort_by_key(|(_, since)| std::cmp::Reverse(*since));
+        for (place, since) in absent {
+            recalled.away.extend(take(&mut recalled.places, place).then_some(since));
+        }
+        recalled
+    }
+
+    /// Remembers a stripe as it was recalled. Of its missing shards, so many `may_sleep` on nodes that have not told of
+    /// them; the others are gone.
+    pub(crate) fn remember(
+        &mut self,
+        stripe: StripeId,
+        (scheme, len): (Scheme, u32),
+        (Recalled { mut places, .. }, may_sleep): (Recalled, usize),
+        position: impl Fn(&NodeId) -> usize,
+    ) {
+        places.sort_by_key(|place| self.holder_at(place).map(|holder| position(&holder.node)));
+        let missing = (0..scheme.n() as u8).filter(|index| places.iter().all(|place| place.index != *index));
+        let holders = std::iter::repeat_n(UNKNOWN, may_sleep).chain(std::iter::repeat(GONE));
+        let missing: Vec<_> =
+            missing.zip(holders).map(|(index, holder)| Place { holder, index, is_stale: false }).collect();
+        places.extend(missing);
+        self.doubts.remove(&stripe);
+        self.stripes.insert(stripe, Stripe { scheme, len, was_whole: false, loser: UNKNOWN, places });
+    }
+
+    pub(crate) fn forget(&mut self, stripe: &StripeId) {
+        self.stripes.remove(stripe);
+        self.doubts.remove(stripe);
+    }
+}
