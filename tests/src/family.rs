@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "a test harness")]
 
 mod archive;
+pub mod club;
 pub mod generated;
 pub mod heap;
 mod hollow;

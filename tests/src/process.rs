@@ -52,6 +52,8 @@ pub struct Processes {
     program: PathBuf,
     settings: Settings,
     slots: Vec<Slot>,
+    /// Timeout for a node's start and its stop.
+    patience: Duration,
 }
 
 /// Settings with a survey each second, short waits and a large budget, so that seconds suffice.
@@ -75,13 +77,18 @@ impl Processes {
     /// The program is not built, or the node does not start. The error includes its log.
     pub fn found(settings: Settings) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("potluck-test-").tempdir()?;
-        let mut cluster = Self { program: program()?, folder, settings, slots: Vec::new() };
+        let mut cluster = Self { program: program()?, folder, settings, slots: Vec::new(), patience: NODE_TIME };
         let data = cluster.path("node-0");
         let settings = Settings { zone: Some("zone-0".into()), ..cluster.settings.clone() };
         cluster.node(["init"], Some(&data), &settings)?.ok()?;
         cluster.slots.push(Slot { data, settings: cluster.settings.clone(), running: None });
         cluster.start(0)?;
         Ok(cluster)
+    }
+
+    /// Gives nodes with large stores this much time to start and to stop.
+    pub fn allow(&mut self, patience: Duration) {
+        self.patience = patience;
     }
 
     /// Adds nodes, round-robin over `zones` zones, up to `count`. Waits until the running nodes know each other.
@@ -164,7 +171,7 @@ impl Processes {
                 return Ok(());
             }
             let alive = self.slots[number].running.as_mut().is_some_and(Running::is_alive);
-            if !alive || began.elapsed() > NODE_TIME {
+            if !alive || began.elapsed() > self.patience {
                 self.slots[number].running = None;
                 bail!("node {number} {}:\n{}", if alive { "does not answer" } else { "has ended" }, self.log(number));
             }
@@ -196,7 +203,7 @@ impl Processes {
     pub fn stop(&mut self, number: usize) -> Result<()> {
         let running = self.take(number)?;
         running.signal(Signal::TERM)?;
-        let done = running.wait(NODE_TIME)?;
+        let done = running.wait(self.patience)?;
         ensure!(done.code == Some(0), "node {number} ended with {:?}:\n{}", done.code, self.log(number));
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! add a benchmark, add a file in `bench/` and a line in `BENCHES`.
 
 mod backup;
+mod club;
 mod codec;
 mod epochs;
 mod family;
@@ -46,6 +47,7 @@ const BENCHES: &[Bench] = &[
     ("homes", homes::run),
     ("family", family::run),
     ("start", start::run),
+    ("club", club::run),
     ("members", members::run),
     ("transport", transport::run),
     ("epochs", epochs::run),

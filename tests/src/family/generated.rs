@@ -23,21 +23,21 @@ use super::CAPACITY;
 use super::spinning::{Head, Spinning};
 
 /// Shards of 3 MB that fill a segment.
-const SHARDS_IN_SEGMENT: u64 = 90;
+pub(super) const SHARDS_IN_SEGMENT: u64 = 90;
 
 /// An audit marks a shard as complete about so many shards after its put.
 const MARKED_AFTER: usize = 10_000;
 
 /// A segment that is being written.
-struct Segment {
-    store: StoreId,
-    number: u64,
+pub(super) struct Segment {
+    pub store: StoreId,
+    pub number: u64,
     bytes: Vec<u8>,
     footer: Vec<u8>,
 }
 
 impl Segment {
-    fn new(store: StoreId, number: u64) -> Self {
+    pub(super) fn new(store: StoreId, number: u64) -> Self {
         let bytes = SegmentHeader { store, segment: number, created_ms: 0 }.encode();
         Self { store, number, bytes, footer: Vec::new() }
     }
@@ -46,7 +46,7 @@ impl Segment {
         self.number << 32 | (self.footer.len() / RECORD_LEN) as u64
     }
 
-    fn add(&mut self, header: RecordHeader, front: &[u8], payload: &[u8]) -> RecordHeader {
+    pub(super) fn add(&mut self, header: RecordHeader, front: &[u8], payload: &[u8]) -> RecordHeader {
         let sequence = self.sequence();
         let header = RecordHeader {
             store: self.store,
@@ -67,7 +67,7 @@ impl Segment {
         header
     }
 
-    fn sealed(mut self) -> Vec<u8> {
+    pub(super) fn sealed(mut self) -> Vec<u8> {
         let end = self.bytes.len() + RECORD_LEN;
         self.add(RecordHeader::bare(Kind::Padding, [0; 32], 0), &[], &vec![0; end.next_multiple_of(BLOCK) - end]);
         let listed = self.footer.clone();
@@ -116,7 +116,7 @@ impl Shards {
 }
 
 /// The id of the store in this folder, and the number of its next segment.
-fn next_in(folder: &Path) -> Result<(StoreId, u64)> {
+pub(super) fn next_in(folder: &Path) -> Result<(StoreId, u64)> {
     let last = FolderDisk::open(folder)?.list()?.iter().filter_map(|name| segment_number(name)).max();
     Ok((SegmentHeader::decode(&std::fs::read(folder.join(STORE_NAME))?)?.store, last.unwrap_or(0) + 1))
 }

@@ -1,0 +1,144 @@
+//! Fills the stores of a whole club with signed stripes, each on its homes. Only the shards are tiny.
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use potluck::cluster::gate::ClientGate;
+use potluck::cluster::join;
+use potluck_node::parts::system_clock;
+use potluck_node::store::VaultTag;
+use potluck_node::store::segments::disk::STORE_FOLDER;
+use potluck_node::store::segments::format::{Kind, RecordHeader};
+use potluck_node::store::segments::log::segment_name;
+use potluck_proto::blocks::chaining_values;
+use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::id::NodeId;
+use potluck_proto::invite::InviteToken;
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader};
+use potluck_proto::transport::{Endpoint, Limits};
+
+use super::generated::{SHARDS_IN_SEGMENT, Segment, next_in};
+use crate::process::Processes;
+
+/// Every shard. The parity of zeros is zeros, so repair can rebuild them.
+const SHARD: [u8; SHARD_ALIGN] = [0; SHARD_ALIGN];
+
+/// The vaults of a cluster, and its members.
+pub struct Club {
+    vaults: Vec<SecretKey>,
+    table: MemberTable,
+}
+
+/// A stopped node that is being filled.
+struct Filled {
+    id: NodeId,
+    store: PathBuf,
+    segment: Segment,
+    shards: u64,
+    /// Its list of acknowledged stripes.
+    list: BufWriter<File>,
+}
+
+impl Club {
+    /// Admits so many vaults to a running cluster.
+    pub fn admit(cluster: &Processes, vaults: u8) -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (vaults, mut table) = (Vec::from_iter((1..=vaults).map(|seed| SecretKey::from_seed(&[seed; 32]))), None);
+        for key in &vaults {
+            let token: InviteToken = cluster.invite(&["--vault"])?.parse()?;
+            table = Some(runtime.block_on(async {
+                let gate = Arc::new(ClientGate::stranger(token.cluster));
+                let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), key, gate, Limits::client())?;
+                let (_, table) = join::redeem_vault(&endpoint, &(&token).into(), system_clock()()).await?;
+                endpoint.close(Duration::from_secs(1)).await;
+                let mut members = MemberTable::new(token.cluster);
+                members.merge(&table);
+                anyhow::Ok(members)
+            })?);
+        }
+        Ok(Self { vaults, table: table.context("a club needs a vault")? })
+    }
+
+    /// Adds so many `stripes` to the stopped `nodes`, which are given with their data folders. Returns the number of
+    /// shards that each has got.
+    pub fn fill(&self, nodes: &[(NodeId, PathBuf)], scheme: Scheme, stripes: u64) -> Result<Vec<u64>> {
+        let mut nodes = nodes.iter().map(Filled::open).collect::<Result<Vec<_>>>()?;
+        let (ring, tree) = (self.table.ring(), chaining_values(&SHARD));
+        let (signed, headers) = mpsc::sync_channel(1024);
+        std::thread::scope(|scope| {
+            scope.spawn(move || self.headers(scheme, stripes).try_for_each(|header| signed.send(header).ok()));
+            for header in headers {
+                let (homes, line) = (ring.walk_stripe(&header.id(), scheme).take(scheme.n()), line(&header));
+                let front = [header.bytes(), tree.as_bytes()].concat();
+                for node in &mut nodes {
+                    node.list.write_all(&line)?;
+                    let Some(index) = homes.iter().position(|home| *home == node.id) else { continue };
+                    let record = RecordHeader {
+                        index: index as u8,
+                        complete: true,
+                        scheme: (scheme.k() as u8, scheme.m() as u8),
+                        vault: VaultTag::from(&header.vault),
+                        header_len: header.bytes().len() as u32,
+                        tree_len: tree.as_bytes().len() as u32,
+                        ..RecordHeader::bare(Kind::Shard, header.id().0, 0)
+                    };
+                    node.segment.add(record, &front, &SHARD);
+                    node.shards += 1;
+                    if node.shards.is_multiple_of(SHARDS_IN_SEGMENT) {
+                        node.seal()?;
+                    }
+                }
+            }
+            anyhow::Ok(())
+        })?;
+        nodes.iter_mut().map(|node| Ok((node.seal()?, node.list.flush()?, node.shards).2)).collect()
+    }
+
+    fn headers(&self, scheme: Scheme, stripes: u64) -> impl Iterator<Item = SignedHeader> {
+        let devices =
+            Vec::from_iter(self.vaults.iter().map(|it| DeviceCert::issue(it, it.public().into(), Rights::ALL, 0, 0)));
+        let (shard_len, root) = (SHARD.len() as u32, chaining_values(&SHARD).root());
+        (0..stripes).map(move |created_ms| {
+            let place = created_ms as usize % devices.len();
+            let (device, data_len, shards) =
+                (devices[place].clone(), shard_len * scheme.k() as u32, vec![root; scheme.n()]);
+            let header = StripeHeader {
+                vault: device.vault(),
+                device,
+                born: 0,
+                created_ms,
+                scheme,
+                shard_len,
+                data_len,
+                shards,
+            };
+            header.sign(&self.vaults[place])
+        })
+    }
+}
+
+/// Layout: node/FORMAT.md, "Inventory".
+fn line(header: &SignedHeader) -> Vec<u8> {
+    let fields = [&header.vault.0[..8], &header.id().0, &[0; 8], &header.data_len.to_le_bytes()].concat();
+    [&fields[..], &blake3::hash(&fields).as_bytes()[..4]].concat()
+}
+
+impl Filled {
+    fn open((id, data): &(NodeId, PathBuf)) -> Result<Self> {
+        let (store, mut list) = (data.join(STORE_FOLDER), BufWriter::new(File::create(data.join("rolls"))?));
+        let (store_id, next) = next_in(&store)?;
+        list.write_all(&1_u16.to_le_bytes())?;
+        Ok(Self { id: *id, store, segment: Segment::new(store_id, next), shards: 0, list })
+    }
+
+    fn seal(&mut self) -> Result<()> {
+        let (number, next) = (self.segment.number, Segment::new(self.segment.store, self.segment.number + 1));
+        Ok(std::fs::write(self.store.join(segment_name(number)), std::mem::replace(&mut self.segment, next).sealed())?)
+    }
+}
