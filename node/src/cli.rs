@@ -44,12 +44,12 @@ use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
 
+use crate::config::zone;
 use crate::config::{Config, ConfigArgs, path, variable};
 use crate::core::{Ended, LISTENING};
 use crate::identity::IdentityError;
 use crate::membership::gate::OperatorGate;
 use crate::membership::join::{JoinError, find_again, join, why};
-use crate::membership::zone;
 use crate::monitoring::page::status_json;
 use crate::network::reach;
 use crate::node::Node;

@@ -5,6 +5,7 @@
 //! effect only after a restart.
 
 mod values;
+pub(crate) mod zone;
 
 use std::{
     fmt, io,
@@ -22,7 +23,6 @@ use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
 
 use crate::log;
-use crate::membership::zone;
 pub(crate) use values::{path, variable};
 
 // At its released path too.
@@ -30,7 +30,7 @@ pub(crate) use values::{path, variable};
 pub use crate::log::LogFormat;
 
 /// The configuration file's name in the data folder.
-pub const FILE_NAME: &str = "node.toml";
+pub const FILE_NAME: &str = potluck_proto::node_folder::SETTINGS;
 
 /// Longest configuration file, in bytes. Anything longer must be the wrong file.
 const FILE_LIMIT: u64 = 1 << 20;

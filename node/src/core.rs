@@ -1,9 +1,13 @@
 //! The state that a node's loops, its service and its page share. It starts none of them and names none.
 
+pub(crate) mod activity;
 mod alerts;
 mod attendance;
 mod blocking;
+pub mod capacity;
 mod helping;
+pub(crate) mod mapping;
+pub(crate) mod overview;
 mod pause;
 mod record;
 mod stopwatch;
@@ -24,9 +28,12 @@ use rand::{Rng, SeedableRng};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use self::activity::Activity;
 pub use self::alerts::Alerts;
 use self::attendance::Attendance;
 use self::helping::Helping;
+use self::mapping::Mapping;
+use self::overview::Latest;
 pub use self::pause::{LONGEST_PAUSE_MS, PAUSE};
 use self::record::OwnRecord;
 pub use self::record::Renewal;
@@ -34,23 +41,21 @@ pub(crate) use self::record::is_lost;
 use crate::WallClock;
 use crate::config::Config;
 use crate::identity::{Identity, TABLE};
+pub use crate::identity::{LISTENING, RUNNING};
 use crate::inventory::Inventory;
 use crate::membership::Membership;
 use crate::membership::gate::MemberGate;
 use crate::membership::handle::SwimHandle;
 use crate::membership::invites::Invites;
-use crate::monitoring::activity::Activity;
-use crate::monitoring::metrics::Metrics;
-use crate::monitoring::metrics::label::FoundBy;
-use crate::monitoring::overview::Latest;
-use crate::network::mapping::Mapping;
-use crate::repair::decide::budget::{background_cost, seek_pause};
-use crate::repair::decide::counts::Counts;
-use crate::repair::decide::failed_audits::FailedAudits;
-use crate::repair::decide::progress::Repair;
-use crate::repair::decide::refusals::Refusals;
-use crate::repair::decide::scores::Scores;
-use crate::repair::decide::situation::Situation;
+use crate::metrics::Metrics;
+use crate::metrics::label::FoundBy;
+use crate::policy::budget::{background_cost, seek_pause};
+use crate::policy::counts::Counts;
+use crate::policy::failed_audits::FailedAudits;
+use crate::policy::progress::Repair;
+use crate::policy::refusals::Refusals;
+use crate::policy::scores::Scores;
+use crate::policy::situation::Situation;
 use crate::store::Held;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::table::Table;
@@ -64,17 +69,11 @@ use crate::vaults::sweeps::Sweeps;
 /// The name and version that this program reports to peers.
 pub const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
-/// The file in the data folder that holds the node's total running time.
-pub const RUNNING: &str = "running";
-
 /// The total running time saved in a data folder, in milliseconds; 0 if the file is missing or damaged.
 pub fn running_ms(folder: &Path) -> std::io::Result<u64> {
     let written = durable::read(&folder.join(RUNNING))?;
     Ok(written.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_le_bytes))
 }
-
-/// The file in the data folder that tells the operator's commands where the node listens.
-pub const LISTENING: &str = "listening";
 
 /// The state that the parts of a node share.
 ///

@@ -25,6 +25,12 @@ const LOCK: &str = "lock";
 /// The file with a recent copy of the member table. It locates peers if the log is lost.
 pub(crate) const TABLE: &str = "table";
 
+/// The file in the data folder that holds the node's total running time.
+pub const RUNNING: &str = "running";
+
+/// The file in the data folder that tells the operator's commands where the node listens.
+pub const LISTENING: &str = "listening";
+
 /// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {

@@ -15,9 +15,7 @@ pub mod outside;
 pub(crate) mod pace;
 pub(crate) mod replacements;
 #[doc(hidden)]
-pub mod rival;
 pub mod swim;
-pub(crate) mod zone;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -2,7 +2,9 @@
 
 pub(crate) mod activity;
 pub mod http;
-pub mod metrics;
 pub mod overview;
 pub mod page;
 pub(crate) mod status;
+
+#[doc(hidden)]
+pub use crate::released::monitoring::*;

@@ -3,4 +3,6 @@
 pub(crate) mod beacon;
 pub mod mapping;
 pub mod reach;
-pub mod route;
+pub mod rival;
+
+pub use crate::os::route;

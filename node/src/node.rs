@@ -24,17 +24,16 @@ use crate::counting;
 use crate::identity::{self, FolderLock, Identity, IdentityError};
 use crate::membership::gate::MemberGate;
 use crate::membership::swim::Swim;
-use crate::membership::{Membership, View, dismissals, exchange, handle, import, replacements, rival};
+use crate::membership::{Membership, View, dismissals, exchange, handle, import, replacements};
 use crate::monitoring::page::NodePage;
 use crate::monitoring::{activity, http};
-use crate::network::{beacon, mapping, reach};
-use crate::repair::act::{absence, audit, survey};
+use crate::network::{beacon, mapping, reach, rival};
+use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::shift;
 use crate::store::StoreError;
-use crate::upkeep::{self, checkpoint, losses, trash};
+use crate::upkeep::{self, checkpoint, endings, history, losses, shares, silence, sweeping, trash};
 use crate::vaults::heads::Heads;
-use crate::vaults::{endings, history, shares, silence, sweeps};
 
 // At their released paths too.
 #[doc(hidden)]
@@ -93,7 +92,7 @@ pub enum StartError {
 
 fn warn_of_other_zone(config: &Config, identity: &Identity) {
     if let Some(zone) = &config.zone
-        && !crate::membership::zone::same(zone, identity.cert.zone())
+        && !crate::config::zone::same(zone, identity.cert.zone())
     {
         // Only a warning: a container's disk may move to another machine.
         let joined = identity.cert.zone();
@@ -184,12 +183,12 @@ impl Node {
         spawn(survey::run(core.clone(), stopping.clone()).boxed());
         spawn(crate::monitoring::overview::gather::run(core.clone(), stopping.clone()).boxed());
         spawn(counting::run(core.clone(), stopping.clone()).boxed());
-        spawn(shares::follow::run(core.clone(), stopping.clone()).boxed());
+        spawn(shares::run(core.clone(), stopping.clone()).boxed());
         spawn(audit::run(core.clone(), stopping.clone()).boxed());
-        spawn(sweeps::follow::run(core.clone(), stopping.clone()).boxed());
-        spawn(history::follow::run(core.clone(), stopping.clone()).boxed());
+        spawn(sweeping::run(core.clone(), stopping.clone()).boxed());
+        spawn(history::run(core.clone(), stopping.clone()).boxed());
         spawn(silence::run(core.clone(), stopping.clone()).boxed());
-        spawn(endings::follow::run(core.clone(), stopping.clone()).boxed());
+        spawn(endings::run(core.clone(), stopping.clone()).boxed());
         spawn(activity::follow::run(core.clone(), stopping.clone()).boxed());
         spawn(upkeep::scrub(core.clone(), stopping.clone()).boxed());
         spawn(losses::run(core.clone(), stopping.clone()).boxed());

@@ -1,6 +1,7 @@
 //! What the node needs of the operating system beyond the standard library. Nothing else in the node names it.
 
 pub(crate) mod memory;
+pub mod route;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]

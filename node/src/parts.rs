@@ -10,8 +10,8 @@ use rand::TryRng;
 
 use crate::WallClock;
 use crate::config::Config;
-use crate::core::{LISTENING, RUNNING};
-use crate::network::route::bindable;
+use crate::identity::{LISTENING, RUNNING};
+use crate::os::route::bindable;
 use crate::store::StoreError;
 use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, shelves};
 use crate::store::segments::format::StoreId;

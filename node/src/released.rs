@@ -7,10 +7,11 @@
 pub(crate) mod root {
     pub use potluck_proto::durable;
 
+    pub use crate::core::capacity;
     pub use crate::membership::{gate, import, invites, join};
-    pub use crate::monitoring::{http, metrics, overview, page};
+    pub use crate::monitoring::{http, overview, page};
     pub use crate::network::{mapping, reach, route};
-    pub use crate::upkeep::{capacity, trash};
+    pub use crate::upkeep::trash;
     pub use crate::vaults::{endings, heads, parcels, quota, sweeps};
 }
 
@@ -19,46 +20,55 @@ pub(crate) mod cli {
 }
 
 pub(crate) mod membership {
-    pub use crate::repair::act::absence;
+    pub use crate::network::rival;
+    pub use crate::repair::absence;
+}
+
+pub(crate) mod monitoring {
+    pub use crate::metrics;
 }
 
 pub(crate) mod repair {
-    pub use crate::repair::act::{absence, audit, survey};
-    pub use crate::repair::decide::{
+    pub use crate::policy as decide;
+    pub use crate::policy::{
         agenda, budget, census, counts, excess, failed_audits, grace, ledger, locations, moves, plan, queue, reason,
         refusals, rota, scores, situation,
     };
 
     #[doc(hidden)]
+    pub mod act {
+        pub use crate::repair::{absence, audit, survey};
+    }
+
+    #[doc(hidden)]
     pub mod disproved {
-        pub use crate::repair::decide::failed_audits::FailedAudits as Disproved;
+        pub use crate::policy::failed_audits::FailedAudits as Disproved;
     }
 
     #[doc(hidden)]
     pub mod inventory {
-        pub use crate::repair::decide::locations::{Judgement, Locations as Inventory};
+        pub use crate::policy::locations::{Judgement, Locations as Inventory};
     }
 
     #[doc(hidden)]
     pub mod patience {
-        pub use crate::repair::decide::budget::{background_cost, shard_cost, stretch};
-        pub use crate::repair::decide::grace::{
-            SILENCE_PATIENCE, Seen, UPLOAD_PATIENCE, Urgency, nap, silent, takeover, wait,
-        };
+        pub use crate::policy::budget::{background_cost, shard_cost, stretch};
+        pub use crate::policy::grace::{SILENCE_PATIENCE, Seen, UPLOAD_PATIENCE, Urgency, nap, silent, takeover, wait};
     }
 
     #[doc(hidden)]
     pub mod tally {
         pub use potluck_proto::verdict::SPARES;
 
-        pub use crate::repair::decide::counts::Counts as Tally;
+        pub use crate::policy::counts::Counts as Tally;
     }
 }
 
 pub(crate) mod sweeps {
-    pub use crate::vaults::sweeps::follow::run;
+    pub use crate::upkeep::sweeping::run;
 }
 
 pub(crate) mod upkeep {
+    pub use crate::core::capacity;
     pub use crate::upkeep::trash::run as trash;
 }

@@ -1,10 +1,15 @@
-//! Repair and rebalance. README.md in this module's folder tells how the parts work together.
+//! The loops that ask other nodes, and carry out what [`crate::policy`] decides: repair, rebalance and audits.
+//!
+//! README.md in this module's folder tells how the parts work together.
 
-pub mod act;
-pub mod decide;
+pub mod absence;
+pub mod audit;
+pub(crate) mod challenge;
+mod departure;
+mod notify;
+pub(crate) mod poll;
+pub(crate) mod rebuild;
+pub mod survey;
 
 #[doc(hidden)]
 pub use crate::released::repair::*;
-
-#[cfg(test)]
-mod tests;

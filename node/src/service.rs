@@ -2,6 +2,7 @@
 
 mod admission;
 mod operator;
+mod quota;
 mod report;
 mod shards;
 mod spread;
@@ -23,9 +24,9 @@ use crate::core::Core;
 use crate::counting::{self, share};
 use crate::inventory::Enrolled;
 use crate::membership::exchange;
-use crate::monitoring::metrics::label::{Call, Direction};
-use crate::vaults::history;
-use crate::vaults::sweeps::follow::check_named;
+use crate::metrics::label::{Call, Direction};
+use crate::upkeep::history;
+use crate::upkeep::sweeping::check_named;
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
@@ -124,7 +125,7 @@ async fn answer(
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
-            reply::Kind::Heads(history::follow::read_heads(core, &call).await?)
+            reply::Kind::Heads(history::read_heads(core, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.

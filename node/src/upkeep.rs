@@ -1,11 +1,16 @@
 //! Two paced background loops: scrub re-reads the log, and compaction reclaims space. Also updates the metrics.
 //!
-//! The modules below look after the rest of the disk: its `capacity`, `checkpoint` and `trash`, and `losses` of files.
+//! The modules below look after the rest of the disk: its `checkpoint` and `trash`, and `losses` of files. Others keep
+//! what [`crate::vaults`] knows current: `sweeping`, `endings`, `history`, `shares` and `silence`.
 
-pub mod capacity;
 pub(crate) mod checkpoint;
+pub(crate) mod endings;
+pub(crate) mod history;
 pub(crate) mod losses;
 pub(crate) mod scrubbing;
+pub(crate) mod shares;
+pub(crate) mod silence;
+pub(crate) mod sweeping;
 pub mod trash;
 
 use std::path::Path;
@@ -22,7 +27,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::monitoring::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
+use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
 use crate::shift;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;

@@ -6,5 +6,4 @@ pub(crate) mod history;
 pub mod parcels;
 pub mod quota;
 pub(crate) mod shares;
-pub(crate) mod silence;
 pub mod sweeps;

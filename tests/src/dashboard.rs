@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use potluck_node::monitoring::metrics::{Description, Kind};
+use potluck_node::metrics::{Description, Kind};
 use potluck_proto::verdict::State;
 use potluck_proto::whereabouts::Way;
 use serde_json::Value;
@@ -191,7 +191,7 @@ fn between(text: &str, open: &str, close: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use potluck_node::monitoring::metrics::Metrics;
+    use potluck_node::metrics::Metrics;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use potluck::cluster::gate::ClientGate;
 use potluck::cluster::{Cluster, Parts, join};
 use potluck_node::config::Settings;
-use potluck_node::monitoring::metrics::Metrics;
+use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::codec::Codec;

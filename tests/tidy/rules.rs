@@ -30,20 +30,14 @@ const READ: [&str; 10] = ["rs", "toml", "md", "proto", "yml", "yaml", "json", "s
 
 /// The node's modules that run a loop, answer calls or show a page.
 const NODE_ACTORS: [&str; 14] = [
-    "act", "beacon", "exchange", "follow", "gather", "http", "page", "reach", "renew", "rival", "service", "swim",
+    "repair", "beacon", "exchange", "follow", "gather", "http", "page", "reach", "renew", "rival", "service", "swim",
     "trash", "losses",
 ];
 
 /// The folders whose modules import each other in a circle, if each counts with all that is below it. This list only
 /// shrinks.
-const TANGLED: [&str; 6] = [
-    "client/engine/src/session",
-    "client/engine/src/vault",
-    "client/src",
-    "node/src",
-    "node/src/network",
-    "proto/src/transport",
-];
+const TANGLED: [&str; 4] =
+    ["client/engine/src/session", "client/engine/src/vault", "client/src", "proto/src/transport"];
 
 /// The methods of a session or a writer that only a task may call, since it has their guards.
 const GUARDED_CALLS: [&str; 13] = [
@@ -216,11 +210,11 @@ const RULES: [Rule; 21] = [
     },
     Rule {
         name: "repair's decisions need no network and no clock",
-        within: &["node/src/repair/decide"],
+        within: &["node/src/policy"],
         except: &[],
         is_broken: |text| {
             let impure = ["async", "Core", "Endpoint", "wire", "Instant::now", "elapsed"];
-            !text.is_test() && (text.names_any(&impure) || text.imports(&["act"]))
+            !text.is_test() && (text.names_any(&impure) || text.imports(&["repair"]))
         },
     },
     Rule {
@@ -228,9 +222,7 @@ const RULES: [Rule; 21] = [
         within: &["node/src/simulate"],
         except: &[],
         is_broken: |text| {
-            imports::named(text)
-                .iter()
-                .any(|name| !matches!(name[..], [_, "simulate", ..] | [_, "repair", "decide", ..]))
+            imports::named(text).iter().any(|name| !matches!(name[..], [_, "simulate", ..] | [_, "policy", ..]))
         },
     },
     Rule {
@@ -384,8 +376,8 @@ fn each_rule_can_fail() {
         ("node/src/store.rs", "//! Store.\nuse quinn::Endpoint;\n"),
         ("node/src/join.rs", "//! Join.\nuse crate::{log, node::Node};\n"),
         ("node/src/core.rs", "//! Core.\nuse crate::sweeps::follow;\n"),
-        ("node/src/repair/decide/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
-        ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::act::survey;\n"),
+        ("node/src/policy/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
+        ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::survey;\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
         ("client/src/machine/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
         ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),

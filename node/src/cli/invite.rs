@@ -16,7 +16,7 @@ use potluck_proto::wire::{self, admin};
 use serde_json::json;
 
 use super::{DONE, Operator, Own, StateArgs, Which};
-use crate::membership::zone;
+use crate::config::zone;
 
 /// Options of `invite`.
 #[derive(Debug, Args)]

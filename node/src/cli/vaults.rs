@@ -13,9 +13,9 @@ use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
 use super::{DONE, Operator, Own, Which};
+use crate::config::zone;
 use crate::config::{path, variable};
 use crate::core::running_ms;
-use crate::membership::zone;
 use crate::vaults::endings::Endings;
 
 /// Options of `vaults`.

@@ -10,7 +10,7 @@ use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};
 
 use super::{DONE, Operator, Own, vaults};
-use crate::vaults::silence::{WATCHES, Watch, read};
+use crate::upkeep::silence::{WATCHES, Watch, read};
 
 const USUAL_MS: u64 = 3 * 86_400_000;
 

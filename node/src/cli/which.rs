@@ -8,7 +8,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::text::bare;
 
-use crate::membership::zone;
+use crate::config::zone;
 
 /// Shortest prefix accepted. A shorter one too easily matches the wrong node.
 const LEAST: usize = 4;

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
 
 use super::{Core, SOFTWARE};
+use crate::core::capacity::{self, Announced};
 use crate::membership::View;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
-use crate::upkeep::capacity::{self, Announced};
 
 /// Why a node signs a new record of itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

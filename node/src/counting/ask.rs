@@ -17,7 +17,7 @@ use crate::inventory::holdings::{self, STRIPES_A_REPLY, bounds};
 use crate::inventory::sources::{Answered, Cursor, Question};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
-use crate::repair::decide::refresh;
+use crate::policy::refresh;
 use crate::store::VaultTag;
 
 /// A node is asked at least this often. That finds changes whose notice was lost, and nodes that no longer answer.

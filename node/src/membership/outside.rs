@@ -8,7 +8,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use potluck_proto::whereabouts::is_global_ipv4;
 
-use crate::network::route::{Family, own_address, same_network};
+use crate::os::route::{Family, own_address, same_network};
 
 /// Only the latest reports of this many nodes count.
 const HEARD: usize = 256;

@@ -649,7 +649,7 @@ async fn reaches(endpoint: &Endpoint, view: &View, node: &NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::decide::grace::SILENCE_PATIENCE;
+    use crate::policy::grace::SILENCE_PATIENCE;
 
     #[test]
     fn a_death_is_noticed_before_what_it_took_is_repaired_in_haste() {

@@ -15,9 +15,9 @@ use crate::core::{Core, SOFTWARE};
 use crate::counting;
 use crate::inventory::report::as_released;
 use crate::network::reach;
-use crate::repair::decide::counts::Counts;
-use crate::repair::decide::progress::Progress;
-use crate::repair::decide::scores::Trust;
+use crate::policy::counts::Counts;
+use crate::policy::progress::Progress;
+use crate::policy::scores::Trust;
 use crate::upkeep::scrubbing;
 
 /// How long a node waits for a new count and a new pass. After that it gets what there is, which still gives a bound.

@@ -16,9 +16,9 @@ use rand::rngs::StdRng;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::route::{Family, own_address, same_network};
 use crate::membership::handle::SwimHandle;
 use crate::membership::{Membership, exchange};
+use crate::os::route::{Family, own_address, same_network};
 
 const SERVICE: &str = "_potluck._udp.local.";
 

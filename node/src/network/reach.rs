@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep};
 
 use self::verdict::Facts;
 pub(crate) use self::verdict::{json, told};
-use super::route::Family;
 use crate::core::Core;
 use crate::membership::View;
 use crate::membership::outside::routers_address;
+use crate::os::route::Family;
 
 /// Time between two checks of the kept connections.
 const TICK: Duration = Duration::from_secs(1);

@@ -18,12 +18,13 @@ use potluck_proto::transport::{CallError, Caller, Role};
 use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
+use crate::config::zone;
 use crate::core::Core;
 use crate::identity;
+use crate::membership::View;
 use crate::membership::gate::shut_out;
 use crate::membership::invites::{Invite, Mark, usual_limit};
 use crate::membership::join::why;
-use crate::membership::{View, zone};
 
 /// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);

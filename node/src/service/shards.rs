@@ -13,14 +13,14 @@ use potluck_proto::transport::{Answer, Caller, Role};
 use potluck_proto::wire::{self, Code, reply};
 
 use super::device_of;
+use super::quota;
 use crate::core::Core;
-use crate::monitoring::metrics::label::FoundBy;
-use crate::repair::decide::census::live_indices;
+use crate::metrics::label::FoundBy;
+use crate::policy::census::live_indices;
 use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
+use crate::upkeep::sweeping;
 use crate::upkeep::trash;
-use crate::vaults::quota::admit;
-use crate::vaults::sweeps;
 
 pub(super) fn refuse(error: StoreError) -> wire::Error {
     let code = match &error {
@@ -79,14 +79,14 @@ pub(super) async fn put(
     if let Some(vault) = writer {
         core.serves_client();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        sweeps::follow::check_named(core, vault, born.max(call.sweep)).await?;
+        sweeping::check_named(core, vault, born.max(call.sweep)).await?;
     }
     let known = match &caller.role {
         // No quota binds repair, but other nodes must confirm that this is a repair.
         Role::Node(cert) if writer.is_none() => {
             let bytes = call.header.clone();
             let header = work(core, move |core| read_header(core, bytes, None)).await?;
-            admit::look_for_others(core, &header, cert.node()).await?;
+            quota::look_for_others(core, &header, cert.node()).await?;
             Some(header)
         }
         _ => None,
@@ -96,7 +96,7 @@ pub(super) async fn put(
     let stored = work(core, move |core| {
         let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
         let index = call.index as usize;
-        let room = admit::check(core, &header, index, writer.is_none())?;
+        let room = quota::check(core, &header, index, writer.is_none())?;
         let Some(expected) = header.shards.get(index) else {
             return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
         };
@@ -114,7 +114,7 @@ pub(super) async fn put(
         let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
         let stored = stored.map_err(|error| refuse_put(core, error, extent))?;
         if stored {
-            admit::stored(core, &header, room);
+            quota::stored(core, &header, room);
         }
         if !core.sweeps.condemns_held(&header) {
             core.sweeps.forget(&header.id());
@@ -232,7 +232,7 @@ pub(super) async fn have(
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
     if let (Some(vault), Some(sweep)) = (asks, call.hold) {
-        sweeps::follow::check_named(core, vault, sweep).await?;
+        sweeping::check_named(core, vault, sweep).await?;
     }
     work(core, move |core| {
         let view = core.membership.view();

@@ -15,9 +15,9 @@ use rand::{RngExt, SeedableRng};
 
 use super::report::{Day, Report};
 use super::{Churn, Model};
-use crate::repair::decide::grace::{self, Seen};
-use crate::repair::decide::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
-use crate::repair::decide::scores::REMEMBERED;
+use crate::policy::grace::{self, Seen};
+use crate::policy::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
+use crate::policy::scores::REMEMBERED;
 
 const DAY: u64 = 86_400;
 

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::monitoring::metrics::label::Loop;
-use crate::repair::act::{challenge, poll};
+use crate::metrics::label::Loop;
+use crate::repair::{challenge, poll};
 use crate::store::segments::space::Need;
 use crate::store::{ShardKey, StoreError};
 

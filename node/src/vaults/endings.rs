@@ -4,8 +4,6 @@
 //! up, the shards are repaired and served as usual. Then they go to the trash, as if the vault had pruned everything. A
 //! newer statement cancels the ending: the count is dropped, and the shards still in the trash are revived.
 
-pub(crate) mod follow;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -65,7 +63,7 @@ pub fn judge(
 }
 
 /// The ending vaults in a member table, each with its statement's number.
-fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
+pub(crate) fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
     table.endings().filter(|ending| ending.ends()).map(|ending| (ending.vault(), ending.number())).collect()
 }
 
@@ -73,7 +71,7 @@ fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
 #[derive(Debug)]
 pub struct Endings {
     file: PathBuf,
-    counts: Mutex<BTreeMap<VaultId, Count>>,
+    pub(crate) counts: Mutex<BTreeMap<VaultId, Count>>,
 }
 
 impl Endings {
@@ -105,7 +103,7 @@ impl Endings {
     }
 
     /// Saves the counts. Blocks on the disk if they changed.
-    fn set(&self, next: BTreeMap<VaultId, Count>) -> io::Result<()> {
+    pub(crate) fn set(&self, next: BTreeMap<VaultId, Count>) -> io::Result<()> {
         let mut counts = self.counts.lock();
         if *counts != next {
             durable::replace(&self.file, &encode(&next))?;

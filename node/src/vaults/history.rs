@@ -3,8 +3,7 @@
 //!
 //! The history is saved once a minute, not with each commit. A crash thins it, and can only lengthen a delay.
 
-pub(crate) mod follow;
-mod timeline;
+pub(crate) mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,12 +17,12 @@ use potluck_proto::sync::Mutex;
 use self::timeline::Timeline;
 
 /// The folder in the data folder that has a file for each vault.
-const FOLDER: &str = "history";
+pub(crate) const FOLDER: &str = "history";
 
 #[derive(Default)]
 pub(crate) struct History {
-    timelines: Mutex<BTreeMap<VaultId, Timeline>>,
-    unsaved: Mutex<BTreeSet<VaultId>>,
+    pub(crate) timelines: Mutex<BTreeMap<VaultId, Timeline>>,
+    pub(crate) unsaved: Mutex<BTreeSet<VaultId>>,
 }
 
 impl History {
@@ -46,7 +45,7 @@ impl History {
         self.unsaved.lock().extend(new.map(|head| head.vault()));
     }
 
-    fn with<T: Default>(&self, vault: &VaultId, read: impl FnOnce(&Timeline) -> T) -> T {
+    pub(crate) fn with<T: Default>(&self, vault: &VaultId, read: impl FnOnce(&Timeline) -> T) -> T {
         self.timelines.lock().get(vault).map(read).unwrap_or_default()
     }
 }

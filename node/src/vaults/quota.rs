@@ -5,8 +5,6 @@
 //! vault either: deleting files writes some bytes too, so each vault has a reserve, however much it stores. Space that
 //! the vault frees refills the reserve.
 
-pub(crate) mod admit;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,29 +50,29 @@ const FILE: &str = "reserves";
 
 /// A vault's usage and allowance on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Account {
+pub(crate) struct Account {
     /// Bytes of shards that its quota allows here.
-    part: u64,
+    pub(crate) part: u64,
     /// Bytes of shards that it has here.
-    owned: u64,
+    pub(crate) owned: u64,
     /// Its usage when its devices began to use the reserve, or the lowest usage since.
-    ground: Option<u64>,
+    pub(crate) ground: Option<u64>,
 }
 
 impl Account {
     /// The level from which the reserve counts. It falls when the vault frees space. It never rises when devices store
     /// data, or each prune would grant them another reserve.
-    fn ground(&self) -> u64 {
+    pub(crate) fn ground(&self) -> u64 {
         self.ground.map_or(self.owned, |ground| ground.min(self.owned)).max(self.part)
     }
 
     /// Whether `bytes` more fit the quota.
-    fn is_within(&self, bytes: u64) -> bool {
+    pub(crate) fn is_within(&self, bytes: u64) -> bool {
         self.owned.saturating_add(bytes) <= self.part
     }
 
     /// Whether a device may store `bytes` more.
-    fn takes(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
+    pub(crate) fn takes(&self, bytes: u64, prunes: bool, epoch: u16) -> bool {
         let renewed = EPOCH_RESERVE * u64::from(epoch.saturating_sub(1).min(EPOCHS));
         let reserve = RESERVE + renewed + if prunes { PRUNE_RESERVE } else { 0 };
         self.owned.saturating_add(bytes) <= self.ground().saturating_add(reserve)
@@ -83,14 +81,14 @@ impl Account {
 
 /// A node's part of a vault's quota, in bytes. It is twice the node's share of the ring, so that the node can stand in
 /// for absent ones, and at least enough for one shard of each stripe.
-fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
+pub(crate) fn part_of(quota: u64, share: f64, scheme: Scheme) -> u64 {
     let part = (2.0 * share).max(1.0 / scheme.n() as f64).min(1.0);
     (quota as f64 * part) as u64
 }
 
 /// Whether a stripe was stored before, given the indices that nodes other than the sender claim. The sender's shard
 /// counts as one of the k that a repair needs. It never suffices alone, or anybody could make up a stripe with k = 1.
-fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
+pub(crate) fn is_stored(k: usize, others: &BTreeSet<usize>) -> bool {
     others.len() >= k.saturating_sub(1).max(1)
 }
 
@@ -108,7 +106,7 @@ pub struct Quotas {
     grounds: Mutex<Grounds>,
     /// Whether peers hold enough of a stripe, and when that answer expires.
     stored: Mutex<BTreeMap<StripeId, (bool, Instant)>>,
-    asking: Semaphore,
+    pub(crate) asking: Semaphore,
 }
 
 impl Quotas {
@@ -129,7 +127,7 @@ impl Quotas {
 
     /// Sets the level from which a vault's reserve counts; `None` if it is within its quota. Blocks on the disk after a
     /// large change.
-    fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
+    pub(crate) fn set_ground(&self, vault: VaultId, ground: Option<u64>) {
         let mut grounds = self.grounds.lock();
         match ground {
             Some(ground) if grounds.now.len() < VAULTS || grounds.now.contains_key(&vault) => {
@@ -152,12 +150,17 @@ impl Quotas {
         }
     }
 
-    fn recall(&self, stripe: &StripeId) -> Option<bool> {
+    /// What a vault had here when it began to use its reserve.
+    pub(crate) fn ground(&self, vault: &VaultId) -> Option<u64> {
+        self.grounds.lock().now.get(vault).copied()
+    }
+
+    pub(crate) fn recall(&self, stripe: &StripeId) -> Option<bool> {
         let stored = self.stored.lock();
         stored.get(stripe).filter(|(_, until)| Instant::now() < *until).map(|(stored, _)| *stored)
     }
 
-    fn remember(&self, stripe: StripeId, is_stored: bool) {
+    pub(crate) fn remember(&self, stripe: StripeId, is_stored: bool) {
         let (mut stored, now) = (self.stored.lock(), Instant::now());
         if stored.len() >= REMEMBERED {
             stored.retain(|_, (_, until)| now < *until);

@@ -1,9 +1,7 @@
-//! This node's part in the members' shares. `books` says what it has seen, `history` makes that change slowly, and
-//! `follow` asks the other nodes while devices store here. The quotas then enforce the result.
+//! This node's part in the members' shares. `history` makes its figures change slowly, and
+//! [`crate::upkeep::shares`] asks the other nodes while devices store here. The quotas then enforce the result.
 
-mod books;
-pub(crate) mod follow;
-mod history;
+pub(crate) mod history;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +20,7 @@ use self::history::History;
 use crate::membership::View;
 
 /// The pause between two rounds of asking.
-const PAUSE: Duration = Duration::from_secs(10);
+pub(crate) const PAUSE: Duration = Duration::from_secs(10);
 
 /// How a vault stood at the last round, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +30,7 @@ pub(crate) struct Balance {
     /// What its member had on all nodes, and was allowed there.
     pub(crate) taken: u64,
     pub(crate) allowed: u64,
-    at: Instant,
+    pub(crate) at: Instant,
 }
 
 impl Balance {
@@ -43,11 +41,11 @@ impl Balance {
 }
 
 pub(crate) struct Bookkeeper {
-    history: Mutex<History>,
+    pub(crate) history: Mutex<History>,
     /// For the table with this digest. The planner takes milliseconds.
     disks: Mutex<Option<(Digest, Arc<Disks>)>>,
-    balances: Mutex<BTreeMap<VaultId, Balance>>,
-    wanted: Notify,
+    pub(crate) balances: Mutex<BTreeMap<VaultId, Balance>>,
+    pub(crate) wanted: Notify,
 }
 
 impl Bookkeeper {
@@ -62,7 +60,7 @@ impl Bookkeeper {
         self.balances.lock().get(vault).copied()
     }
 
-    fn disks(&self, View { table, digest, .. }: &View) -> Arc<Disks> {
+    pub(crate) fn disks(&self, View { table, digest, .. }: &View) -> Arc<Disks> {
         let mut known = self.disks.lock();
         known.take_if(|(of, _)| of != digest);
         known.get_or_insert_with(|| (*digest, Arc::new(Disks::of(table, Planner::of(table).scheme())))).1.clone()

@@ -5,9 +5,8 @@
 //! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
 //! them by naming a newer sweep. A vault with a delay keeps them live until then: see `followed`.
 
-mod claims;
-pub(crate) mod follow;
-mod followed;
+pub(crate) mod claims;
+pub(crate) mod followed;
 #[cfg(test)]
 mod model;
 
@@ -66,8 +65,8 @@ impl State {
 pub struct Sweeps {
     store: Arc<SegmentStore>,
     state: Mutex<State>,
-    claims: Claims,
-    wake: Notify,
+    pub(crate) claims: Claims,
+    pub(crate) wake: Notify,
 }
 
 impl Sweeps {
@@ -212,7 +211,7 @@ impl Sweeps {
     }
 
     /// Trashes those of `stripes` that these vaults' sweeps condemn. Blocks on the disk.
-    fn sort_out(
+    pub(crate) fn sort_out(
         &self,
         vaults: &BTreeSet<VaultId>,
         stripes: &[StripeId],
@@ -293,10 +292,28 @@ impl Sweeps {
     }
 
     /// The version of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
-    fn following(&self, undone: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
+    pub(crate) fn following(&self, undone: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
         let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
         some.map(|(vault, followed)| (*vault, followed.version())).collect()
+    }
+
+    /// Takes the vaults that are reported to have a newer sweep.
+    pub(crate) fn take_told(&self) -> BTreeSet<VaultId> {
+        std::mem::take(&mut self.state.lock().told)
+    }
+
+    /// Notes that all local stripes have met their fate by this `version` of a sweep, and that so many bytes are
+    /// `waiting`. Returns false if the sweep has changed meanwhile.
+    pub(crate) fn applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
+        let mut state = self.state.lock();
+        let followed = state.followed.get_mut(vault).filter(|followed| followed.version() == version);
+        followed.map(|followed| followed.applied(waiting)).is_some()
+    }
+
+    /// Notes the newest of a vault's sweeps that has outlasted its delay.
+    pub(crate) fn ripen(&self, vault: VaultId, ripe: u64) {
+        self.state.lock().followed.entry(vault).and_modify(|followed| followed.ripen(ripe));
     }
 
     /// Saves a vault's followed sweep. Blocks on the disk.
@@ -307,7 +324,7 @@ impl Sweeps {
 
     /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
     /// at once. The replicas then agree on the one whose writer has merged the other.
-    fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
+    pub(crate) fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
             let known = followed.sweep.number();
@@ -316,7 +333,7 @@ impl Sweeps {
     }
 
     /// Starts to follow a sweep, if it is new.
-    fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, ripe: u64) {
+    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, ripe: u64) {
         let is_news = self.is_news(&vault, (sweep.number(), list));
         let mut state = self.state.lock();
         if is_news {
@@ -330,13 +347,13 @@ impl Sweeps {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct SortedOut {
+pub(crate) struct SortedOut {
     /// Shards that went to the trash.
-    gone: u64,
+    pub(crate) gone: u64,
     /// Headers read.
-    read: u64,
+    pub(crate) read: u64,
     /// Bytes that only a delay keeps.
-    waiting: BTreeMap<VaultId, u64>,
+    pub(crate) waiting: BTreeMap<VaultId, u64>,
 }
 
 /// Sweeps by vault.

@@ -201,7 +201,7 @@ fn repairing(cluster: &Processes, killed: Timestamp) -> Result<(Instant, Instant
 
 /// Settings with which a node logs each shard that it rebuilds.
 fn logging_shards() -> Settings {
-    Settings { log: Some("info,potluck_node::repair::act::rebuild=debug".into()), ..quick() }
+    Settings { log: Some("info,potluck_node::repair::rebuild=debug".into()), ..quick() }
 }
 
 /// The span of each rebuild after `since`, in milliseconds since 1970. It reads the logs, because polling ten nodes ten

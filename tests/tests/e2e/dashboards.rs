@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
+use potluck_node::metrics::Metrics;
+use potluck_node::metrics::label::{AuditResult, Call, Loop, StripeState};
 use potluck_node::monitoring::http::{self, Page};
-use potluck_node::monitoring::metrics::Metrics;
-use potluck_node::monitoring::metrics::label::{AuditResult, Call, Loop, StripeState};
 use potluck_proto::wire::Code;
 use potluck_tests::{
     dashboard::{alerts, dashboard, deploy, expand, rule_file},

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::monitoring::metrics::Metrics;
+use potluck_node::metrics::Metrics;
 use potluck_tests::dashboard::{alerts, cluster_gauges, dashboard, deploy, expand, faults, records, rule_file};
 use potluck_tests::process::{Client, Processes, quick};
 use potluck_tests::prometheus::{Prometheus, get};

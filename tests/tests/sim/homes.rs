@@ -1,7 +1,7 @@
 //! A good neighbour: what backups, restores and repair cost the homes' lines and disks, with the defaults.
 
 use potluck_node::config::Settings;
-use potluck_node::monitoring::metrics::Metrics;
+use potluck_node::metrics::Metrics;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::SimCluster;
 use potluck_tests::homes::{Homes, UPLINK, between};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use potluck_node::config::Settings;
-use potluck_node::monitoring::metrics::label::AuditResult;
-use potluck_node::repair::decide::rota::{CYCLE, INTERVAL};
+use potluck_node::metrics::label::AuditResult;
+use potluck_node::policy::rota::{CYCLE, INTERVAL};
 use potluck_node::store::{Check, ShardKey, ShardState};
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};

@@ -181,7 +181,7 @@ impl Simulate {
             budget: self.budget.map_or(HOME_UPLINK, |budget| budget.0),
             repair_lazy_after: span(self.repair_lazy_after, defaults.repair_lazy_after),
             lost_after: span(None, defaults.lost_after),
-            steady_after: potluck_node::repair::act::survey::STEADY_AFTER,
+            steady_after: potluck_node::repair::survey::STEADY_AFTER,
             trash_time: span(None, defaults.trash_time),
             seed: self.seed,
         })

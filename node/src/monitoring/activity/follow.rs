@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::changes::{Presence, State};
-use super::history::{Event, Hour, Level};
 use crate::core::Core;
-use crate::monitoring::metrics::label::AuditResult;
+use crate::core::activity::history::{Event, Hour, Level};
+use crate::metrics::label::AuditResult;
 use crate::shift;
 use crate::upkeep::rest;
 

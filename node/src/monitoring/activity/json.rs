@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::core::Core;
-use crate::monitoring::metrics::label::AuditResult;
+use crate::metrics::label::AuditResult;
 use crate::network::reach;
 use crate::store::segments::scrub::Cursor;
 use crate::store::segments::table::SegmentFacts;

@@ -15,8 +15,8 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::Gathered;
 use crate::core::Core;
+use crate::core::overview::Gathered;
 use crate::membership::View;
 
 /// The shortest time from one round's start to the next.

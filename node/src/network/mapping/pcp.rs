@@ -145,8 +145,7 @@ async fn exchange(Wish { route, .. }: Wish, request: &[u8]) -> Result<Vec<u8>, F
 #[cfg(feature = "testing")]
 #[must_use]
 pub fn parse_pcp(own: IpAddr, answer: &[u8]) -> bool {
-    let wish =
-        Wish { route: crate::network::route::Route { own, router: own, interface: 0 }, port: 4701, nonce: [7; 12] };
+    let wish = Wish { route: crate::os::route::Route { own, router: own, interface: 0 }, port: 4701, nonce: [7; 12] };
     granted(&map_request(wish, 0, 0), answer).is_ok()
         | nat_pmp_address(answer).is_ok()
         | nat_pmp_granted(wish, Ipv4Addr::UNSPECIFIED, answer).is_ok()
@@ -155,7 +154,7 @@ pub fn parse_pcp(own: IpAddr, answer: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::route::Route;
+    use crate::os::route::Route;
 
     #[test]
     fn only_a_whole_answer_to_this_request_is_a_grant() {

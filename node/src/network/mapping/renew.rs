@@ -12,7 +12,7 @@ use super::pcp::Ban;
 use super::request::Wish;
 use super::{Failure, State};
 use crate::core::Core;
-use crate::network::route::{Family, Route};
+use crate::os::route::{Family, Route};
 
 /// Time between two checks for a change of network.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use potluck_proto::key::SecretKey;
 
 use super::Failure;
-use crate::network::route::Route;
+use crate::os::route::Route;
 
 /// Requested lifetime of a mapping, in seconds. After a crash the port stays open this long.
 pub(super) const LEASE_S: u32 = 3600;

@@ -16,7 +16,7 @@ use self::forward::Written;
 use self::http::Url;
 use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
-use crate::network::route::Route;
+use crate::os::route::Route;
 
 /// The number of UDP among the protocols of IP.
 const UDP: u8 = 17;

@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
+use potluck_proto::node_folder::SETTINGS;
 use rustix::fs::{Access, CWD, Dir, Mode, OFlags, Stat, access, openat};
 use rustix::process::geteuid;
 
@@ -65,7 +66,7 @@ pub(crate) fn advice(folder: &Path) -> Option<String> {
 
 fn left_by_root(folder: &Path, depth: usize) -> Option<PathBuf> {
     fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.file_name() != LOST).find_map(|entry| {
-        let needed = if entry.file_name() == crate::config::FILE_NAME { Access::READ_OK } else { Access::WRITE_OK };
+        let needed = if entry.file_name() == SETTINGS { Access::READ_OK } else { Access::WRITE_OK };
         if entry.metadata().ok()?.uid() == 0 && access(entry.path(), needed).is_err() {
             return Some(entry.path());
         }

@@ -1,6 +1,6 @@
 //! The operator's calls about leaving: start it, call it off, and tell beforehand whether the node can become empty.
 //!
-//! Nothing here moves a shard: `repair/act/departure.rs` does that.
+//! Nothing here moves a shard: `repair/departure.rs` does that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use potluck_proto::wire::{self, Code, StatusReply};
 
 use crate::core::Core;
 use crate::membership::View;
-use crate::repair::act::poll;
-use crate::repair::decide::census::Census;
-use crate::repair::decide::moves::holders_to_forgo;
+use crate::policy::census::Census;
+use crate::policy::moves::holders_to_forgo;
+use crate::repair::poll;
 use crate::service::report;
 use crate::store::ShardState;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::repair::decide::rota::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
-use crate::repair::decide::scores::{Scores, Trust};
+use crate::policy::rota::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
+use crate::policy::scores::{Scores, Trust};
 
 /// Audits that a node passed before: more than its peers remember.
 const PASSED: usize = 60;

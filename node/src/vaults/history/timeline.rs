@@ -40,11 +40,11 @@ struct Entry {
 
 /// Heads in the order of their arrival.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Timeline(Vec<Entry>);
+pub(crate) struct Timeline(Vec<Entry>);
 
 impl Timeline {
     /// Adds a head, and returns whether it is new.
-    pub(super) fn note(&mut self, head: &SignedHead, now_ms: u64) -> bool {
+    pub(crate) fn note(&mut self, head: &SignedHead, now_ms: u64) -> bool {
         if self.0.iter().rev().any(|entry| entry.head == head.bytes()) {
             return false;
         }
@@ -109,7 +109,7 @@ impl Timeline {
 
     /// Starts the delay of new heads up to the `followed` sweep, and drops those before one whose trash is `emptied`.
     /// Returns whether anything has changed. If the running time was lost, the delays start anew.
-    pub(super) fn advance(&mut self, running_ms: u64, followed: u64, emptied: u64) -> bool {
+    pub(crate) fn advance(&mut self, running_ms: u64, followed: u64, emptied: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|entry| entry.sweep >= emptied);
         let mut has_changed = self.0.len() < before;
@@ -120,16 +120,16 @@ impl Timeline {
     }
 
     /// The newest sweep that an owner's head has named at least `delay` ago.
-    pub(super) fn ripe(&self, delay: Duration, running_ms: u64) -> u64 {
+    pub(crate) fn ripe(&self, delay: Duration, running_ms: u64) -> u64 {
         let is_ripe = |entry: &&Entry| Duration::from_millis(running_ms.saturating_sub(entry.running_ms)) >= delay;
         self.0.iter().filter(|entry| !entry.is_guests).filter(is_ripe).map(|entry| entry.sweep).max().unwrap_or(0)
     }
 
-    pub(super) fn to_wire(&self) -> Vec<wire::PastHead> {
+    pub(crate) fn to_wire(&self) -> Vec<wire::PastHead> {
         self.0.iter().map(|entry| wire::PastHead { head: entry.head.clone(), time_ms: entry.came_ms }).collect()
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION);
         for entry in &self.0 {
@@ -139,7 +139,7 @@ impl Timeline {
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let sound = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
         let (_, bytes) = sound.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;
         let (mut decoder, mut entries) = (Decoder::new(bytes), Vec::new());

@@ -22,9 +22,9 @@ const FALL: u64 = 40;
 const GROWTH_DAYS: u64 = 14;
 
 /// Bytes by the marks of vaults, and of members.
-pub(super) struct Sample {
-    pub(super) taken: BTreeMap<u64, u64>,
-    pub(super) earned: BTreeMap<u64, u64>,
+pub(crate) struct Sample {
+    pub(crate) taken: BTreeMap<u64, u64>,
+    pub(crate) earned: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ struct Growth {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct History {
+pub(crate) struct History {
     at_ms: u64,
     taken: BTreeMap<u64, Growth>,
     /// The least that each member counts as having earned.
@@ -44,24 +44,24 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn is_due(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) >= DAY_MS
     }
 
     /// Raises what members have `earned` to their floors.
-    pub(super) fn raise(&self, earned: &mut BTreeMap<u64, u64>) {
+    pub(crate) fn raise(&self, earned: &mut BTreeMap<u64, u64>) {
         for (member, floor) in &self.floors {
             let bytes = earned.entry(*member).or_default();
             *bytes = (*floor).max(*bytes);
         }
     }
 
-    pub(super) fn daily(&self, vault: u64) -> i64 {
+    pub(crate) fn daily(&self, vault: u64) -> i64 {
         self.taken.get(&vault).map_or(0, |growth| growth.daily)
     }
 
     /// What a vault has at its first sample is its first backup, and no growth.
-    pub(super) fn next(&self, Sample { taken, mut earned }: Sample, at_ms: u64) -> Self {
+    pub(crate) fn next(&self, Sample { taken, mut earned }: Sample, at_ms: u64) -> Self {
         let passed = (at_ms.abs_diff(self.at_ms) as f64 / DAY_MS as f64).max(1.0);
         let grown = |(vault, bytes): (u64, u64)| {
             let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
@@ -75,13 +75,13 @@ impl History {
     }
 
     /// The history begins anew if its file is missing or damaged.
-    pub(super) fn read(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
         let read = Self::decode(&bytes);
         Ok(read.inspect_err(|error| tracing::warn!(%error, "the history of the shares is damaged")).unwrap_or_default())
     }
 
-    pub(super) fn write(&self, folder: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).u64(self.at_ms).varint(self.taken.len() as u64);
         for (vault, growth) in &self.taken {

@@ -24,34 +24,34 @@ const VAULTS: usize = 1024;
 
 /// The latest answer of a vault's head replicas.
 #[derive(Debug, Default)]
-pub(super) struct Answer {
-    pub(super) at: Option<Instant>,
+pub(crate) struct Answer {
+    pub(crate) at: Option<Instant>,
     /// The newest sweep; `None` if no settled quorum agreed on one.
-    pub(super) newest: Option<u64>,
+    pub(crate) newest: Option<u64>,
 }
 
 impl Answer {
-    pub(super) fn is_fresh(&self, now: Instant) -> bool {
+    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
         self.at.is_some_and(|at| now.saturating_duration_since(at) < REMEMBERED)
     }
 
     /// Whether a number is too far ahead of the quorum's.
-    pub(super) fn refuses(&self, number: u64) -> bool {
+    pub(crate) fn refuses(&self, number: u64) -> bool {
         self.newest.is_some_and(|newest| is_ahead(number, newest))
     }
 }
 
-pub(super) fn is_ahead(number: u64, newest: u64) -> bool {
+pub(crate) fn is_ahead(number: u64, newest: u64) -> bool {
     number > newest.saturating_add(AHEAD)
 }
 
 /// The cached answers.
 #[derive(Default)]
-pub(super) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>>>);
+pub(crate) struct Claims(Mutex<BTreeMap<VaultId, Arc<tokio::sync::Mutex<Answer>>>>);
 
 impl Claims {
     /// A vault's entry, which one task refreshes while others wait; `None` if the cache is full.
-    pub(super) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
+    pub(crate) fn about(&self, vault: VaultId, now: Instant) -> Option<Arc<tokio::sync::Mutex<Answer>>> {
         let mut answers = self.0.lock();
         if answers.len() >= VAULTS && !answers.contains_key(&vault) {
             // A locked entry is being refreshed.

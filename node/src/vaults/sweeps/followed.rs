@@ -11,20 +11,20 @@ use potluck_proto::id::{ID_LEN, StripeId};
 use potluck_proto::sweep::Sweep;
 
 /// The ripe sweep of a vault without a delay.
-pub(super) const AT_ONCE: u64 = u64::MAX;
+pub(crate) const AT_ONCE: u64 = u64::MAX;
 
 /// Precedes the ripe sweep's number in a record.
 const DELAYED: &[u8; 8] = b"potdelay";
 
 #[derive(Debug, Clone)]
-pub(super) struct Followed {
+pub(crate) struct Followed {
     /// The stripe that contains its list.
-    pub(super) list: StripeId,
-    pub(super) sweep: Arc<Sweep>,
+    pub(crate) list: StripeId,
+    pub(crate) sweep: Arc<Sweep>,
     /// All local shards that it condemns are in the trash.
-    pub(super) done: bool,
+    pub(crate) done: bool,
     /// Bytes of shards that only the delay kept when it was last applied.
-    pub(super) waiting: u64,
+    pub(crate) waiting: u64,
     ripe: u64,
     /// Set until the marks are on disk.
     unmarked: Option<Unmarked>,
@@ -39,7 +39,7 @@ struct Unmarked {
 
 /// What a sweep means for a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     Needed,
     /// Only the delay keeps it, with this mark.
     Waiting(u64),
@@ -48,7 +48,7 @@ pub(super) enum Fate {
 
 impl Followed {
     /// Begins to follow a sweep after the `last` one.
-    pub(super) fn after(last: Option<&Self>, list: StripeId, sweep: Sweep, ripe: u64) -> Self {
+    pub(crate) fn after(last: Option<&Self>, list: StripeId, sweep: Sweep, ripe: u64) -> Self {
         let applied = last.and_then(|last| last.unmarked.as_ref().map_or(Some(&last.sweep), |it| it.applied.as_ref()));
         // Another list under the same number must not profit from that number's age.
         let mark = sweep.number().saturating_sub(1).max(last.map_or(0, |last| last.sweep.number()));
@@ -58,32 +58,32 @@ impl Followed {
     }
 
     /// The newest sweep that need not wait.
-    pub(super) fn ripe(&self) -> u64 {
+    pub(crate) fn ripe(&self) -> u64 {
         self.ripe.min(self.sweep.number())
     }
 
     /// Whether the delay of the newest sweep is still running.
-    pub(super) fn waits(&self) -> bool {
+    pub(crate) fn waits(&self) -> bool {
         self.ripe < self.sweep.number()
     }
 
-    pub(super) fn ripen(&mut self, ripe: u64) {
+    pub(crate) fn ripen(&mut self, ripe: u64) {
         if self.waits() && ripe > self.ripe {
             (self.ripe, self.done) = (ripe, false);
         }
     }
 
     /// Names all that [`Self::fate`] depends on.
-    pub(super) fn version(&self) -> (StripeId, u64) {
+    pub(crate) fn version(&self) -> (StripeId, u64) {
         (self.list, self.ripe)
     }
 
     /// Notes that all local stripes have met their fate.
-    pub(super) fn applied(&mut self, waiting: u64) {
+    pub(crate) fn applied(&mut self, waiting: u64) {
         (self.done, self.unmarked, self.waiting) = (true, None, waiting);
     }
 
-    pub(super) fn fate(&self, stripe: &StripeId, mark: u64) -> Fate {
+    pub(crate) fn fate(&self, stripe: &StripeId, mark: u64) -> Fate {
         let leaves_out = |sweep: &Sweep| sweep.condemns(stripe, mark, mark);
         if !leaves_out(&self.sweep) {
             return Fate::Needed;
@@ -94,13 +94,13 @@ impl Followed {
     }
 
     /// The record for the store, unless a restart from it would skip marks. Layout: FORMAT.md, "History".
-    pub(super) fn encode(&self) -> Option<Vec<u8>> {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         let delay = if self.waits() { [*DELAYED, self.ripe.to_le_bytes()].concat() } else { Vec::new() };
         let is_marked = self.unmarked.as_ref().is_none_or(|it| it.mark < self.ripe);
         is_marked.then(|| [&self.list.0[..], &delay, &self.sweep.encode()].concat())
     }
 
-    pub(super) fn decode(kept: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(kept: &[u8]) -> Result<Self, String> {
         let (list, rest) = kept.split_first_chunk::<ID_LEN>().ok_or("cut short")?;
         let delayed = rest.strip_prefix(DELAYED).and_then(|rest| rest.split_first_chunk());
         let (ripe, sweep) = delayed.map_or((AT_ONCE, rest), |(ripe, sweep)| (u64::from_le_bytes(*ripe), sweep));
@@ -111,7 +111,7 @@ impl Followed {
 }
 
 /// The newest sweep that a quorum calls ripe. A replica that knows of no delay says `None`.
-pub(super) fn ripe_by(replicas: impl Iterator<Item = Option<u64>>, quorum: usize) -> u64 {
+pub(crate) fn ripe_by(replicas: impl Iterator<Item = Option<u64>>, quorum: usize) -> u64 {
     let mut said: Vec<u64> = replicas.map(|ripe| ripe.unwrap_or(AT_ONCE)).collect();
     said.sort_unstable();
     said.into_iter().rev().nth(quorum.saturating_sub(1)).unwrap_or(0)

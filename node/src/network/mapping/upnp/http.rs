@@ -10,7 +10,7 @@ use tokio::net::TcpSocket;
 
 use super::GARBLED;
 use crate::network::mapping::Failure;
-use crate::network::route::Route;
+use crate::os::route::Route;
 
 /// Timeout of a request. Some routers write each change to flash before they answer.
 const DEADLINE: Duration = Duration::from_secs(8);

@@ -1,0 +1,104 @@
+//! Shards that a node claimed and did not prove. They count as missing until it does.
+//!
+//! So does a shard that a node fails to revive from its trash. The node is challenged once more before a rebuild, since
+//! it may have the shard again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
+
+/// Most stripes tracked. Claims about further ones are believed.
+const REMEMBERED: usize = 65_536;
+
+/// The failed claims, by stripe.
+#[derive(Debug, Default)]
+pub struct FailedAudits(Mutex<BTreeMap<StripeId, BTreeSet<(NodeId, usize)>>>);
+
+impl FailedAudits {
+    /// Records that a node did not prove this shard.
+    pub fn add(&self, stripe: StripeId, node: NodeId, index: usize) {
+        let mut stripes = self.0.lock();
+        if stripes.len() < REMEMBERED || stripes.contains_key(&stripe) {
+            stripes.entry(stripe).or_default().insert((node, index));
+        }
+    }
+
+    /// Clears an entry: the node has proved the shard, or no longer claims it.
+    pub fn remove(&self, stripe: &StripeId, node: NodeId, index: usize) {
+        let mut stripes = self.0.lock();
+        if let Some(claims) = stripes.get_mut(stripe) {
+            claims.remove(&(node, index));
+            if claims.is_empty() {
+                stripes.remove(stripe);
+            }
+        }
+    }
+
+    /// A stripe's failed claims, as node and index.
+    #[must_use]
+    pub fn of(&self, stripe: &StripeId) -> BTreeSet<(NodeId, usize)> {
+        self.0.lock().get(stripe).cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::stripe::Scheme;
+
+    use super::super::plan::{Step, StripeFacts, plan};
+    use super::*;
+    use crate::policy::census::{Census, Claim};
+    use crate::store::VaultTag;
+
+    #[test]
+    fn what_is_claimed_in_vain_is_rebuilt_elsewhere() {
+        let nodes: Vec<NodeId> = (1..=5).map(|number| NodeId([number; 32])).collect();
+        let (up, held) = (nodes.iter().copied().collect(), |index: usize| BTreeSet::from([index]));
+        let mut census = Census {
+            scheme: Scheme::new(2, 2).unwrap(),
+            len: 1,
+            vault: VaultTag::default(),
+            complete: true,
+            claim: Claim::Unknown,
+            is_ending: false,
+            live: (0..3).map(|index| (nodes[index], held(index))).collect(),
+            trash: BTreeMap::from([(nodes[3], held(3))]),
+            evicted: BTreeMap::new(),
+            homes: BTreeSet::new(),
+            asleep: BTreeMap::new(),
+        };
+        let steps = |census: &Census| {
+            let facts = StripeFacts { stand_ins: &nodes, ..census.facts(&nodes, &up) };
+            plan(&facts).steps
+        };
+        assert_eq!(steps(&census), [Step::Revive { node: nodes[3], index: 3 }]);
+        census.disbelieve(nodes[3], 3);
+        assert!(matches!(&steps(&census)[..], [Step::Rebuild { index: 3, .. }]), "{:?}", steps(&census));
+        census.disbelieve(nodes[0], 0);
+        assert!(!census.claims(&nodes[0], 0) && census.claims(&nodes[1], 1));
+        assert_eq!(steps(&census).len(), 2);
+        assert_eq!(census.evicted.len(), 2, "they may still be read from");
+    }
+
+    #[test]
+    fn a_claim_counts_for_nothing_until_it_is_proved_and_memory_is_bounded() {
+        let (failed_audits, node) = (FailedAudits::default(), NodeId([7; 32]));
+        let stripe = |number: usize| {
+            let mut id = [0; 32];
+            id[..8].copy_from_slice(&(number as u64).to_be_bytes());
+            StripeId(id)
+        };
+        for number in 0..REMEMBERED + 10 {
+            failed_audits.add(stripe(number), node, 3);
+        }
+        assert!(failed_audits.of(&stripe(REMEMBERED)).is_empty(), "no room");
+        failed_audits.add(stripe(5), node, 4);
+        assert_eq!(failed_audits.of(&stripe(5)), BTreeSet::from([(node, 3), (node, 4)]));
+        failed_audits.remove(&stripe(5), node, 3);
+        failed_audits.remove(&stripe(5), node, 4);
+        assert!(failed_audits.of(&stripe(5)).is_empty());
+        failed_audits.add(stripe(REMEMBERED), node, 3);
+        assert_eq!(failed_audits.of(&stripe(REMEMBERED)).len(), 1, "there is room again");
+    }
+}

@@ -1,0 +1,175 @@
+//! A stripe whose holders nap, stay away, come back, or lose their disks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::short::Reason;
+use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
+
+use super::{Judgement, Locations};
+use crate::policy::plan::Condition;
+use crate::policy::reason::Lack;
+
+const LAZY: Duration = Duration::from_secs(900);
+const STRIPE: StripeId = StripeId([7; 32]);
+
+fn node(number: u8) -> NodeId {
+    NodeId([number; 32])
+}
+
+/// Eight nodes that hold a stripe of 4+4.
+fn whole(now: Instant) -> (Locations, BTreeMap<NodeId, Instant>) {
+    let up: BTreeMap<NodeId, Instant> = (1..=8).map(|number| (node(number), now)).collect();
+    let mut locations = Locations::default();
+    for (node, since) in &up {
+        assert!(!locations.heard(*node, *since, &Bytes::from_static(b"disk")));
+    }
+    learn(&mut locations, &up);
+    (locations, up)
+}
+
+/// Every node that is up claims its original shard.
+fn learn(locations: &mut Locations, up: &BTreeMap<NodeId, Instant>) {
+    let holders: Vec<(NodeId, usize)> = up.keys().map(|node| (*node, usize::from(node.0[0]) - 1)).collect();
+    let answered = up.keys().copied().collect();
+    locations.learn(STRIPE, (Scheme::new(4, 4).unwrap(), 50), &holders, &answered, |node| node.0[0].into());
+}
+
+#[test]
+fn who_naps_is_waited_for_and_who_stays_away_is_asked_about() {
+    let begin = Instant::now();
+    let (mut locations, mut up) = whole(begin);
+    let at = |seconds| begin + Duration::from_secs(seconds);
+    assert_eq!(
+        locations.judge(&STRIPE, LAZY, begin),
+        Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
+    );
+    assert_eq!(locations.judge(&StripeId([8; 32]), LAZY, begin), None, "never seen");
+    assert_eq!(locations.scheme(&STRIPE), Some(Scheme::new(4, 4).unwrap()));
+    assert!(locations.holds(&node(1), &STRIPE) && !locations.holds(&node(9), &STRIPE));
+    up.remove(&node(1));
+    assert_eq!(locations.follow(&up, |_| false, at(10)), []);
+    assert_eq!(
+        locations.judge(&STRIPE, LAZY, at(10)),
+        Some(Judgement { condition: Condition::Waiting, first: node(2), spare: 3 })
+    );
+    assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
+    let lack = Lack { reason: Reason::Away, bytes: 50, until: Some(at(910)) };
+    assert_eq!([10, 910].map(|seconds| locations.waits(&STRIPE, LAZY, at(seconds))), [Some(lack), None]);
+    // Asking the others does not erase where the missing shard is.
+    learn(&mut locations, &up);
+    assert!(locations.asleep(&STRIPE, LAZY, at(10)).map(|(index, _)| index).eq([0]));
+    assert!(!locations.is_unsure(&STRIPE));
+    assert_eq!((locations.judge(&STRIPE, LAZY, at(910)), locations.asleep(&STRIPE, LAZY, at(910)).count()), (None, 0));
+    // A returning node counts once it has reported its lineage.
+    up.insert(node(1), at(950));
+    assert_eq!(locations.follow(&up, |_| false, at(960)), [node(1)]);
+    assert_eq!(locations.judge(&STRIPE, LAZY, at(960)), None);
+    assert!(!locations.heard(node(1), at(950), &Bytes::from_static(b"disk")));
+    assert_eq!(locations.follow(&up, |_| false, at(961)), []);
+    assert_eq!(
+        locations.judge(&STRIPE, LAZY, at(961)),
+        Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
+    );
+}
+
+#[test]
+fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is_back() {
+    let begin = Instant::now();
+    let at = |seconds| begin + Duration::from_secs(seconds);
+    let (_, mut up) = whole(begin);
+    [7, 8].into_iter().for_each(|number| _ = up.remove(&node(number)));
+    let mut young = Locations::default();
+    up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
+    learn(&mut young, &up);
+    assert!(young.unsure(&STRIPE).eq([6, 7]));
+    // It is unknown which of the two has which index.
+    young.suppose(&STRIPE, 7, node(7), begin);
+    young.suppose(&STRIPE, 6, node(8), begin);
+    let waits = Judgement { condition: Condition::Waiting, first: node(1), spare: 2 };
+    assert_eq!((young.judge(&STRIPE, LAZY, at(10)), young.judge(&STRIPE, LAZY, at(910))), (Some(waits), None));
+    assert!(young.holds(&node(7), &STRIPE) && !young.is_unsure(&STRIPE));
+    up.insert(node(7), at(20));
+    assert_eq!(young.follow(&up, |_| false, at(21)), [], "it is asked about the stripe, not only for its lineage");
+    assert_eq!((young.judge(&STRIPE, LAZY, at(21)), young.doubted(&STRIPE)), (None, Some([node(7)].into())));
+    young.heard(node(7), at(20), &Bytes::from_static(b"disk"));
+    learn(&mut young, &up);
+    assert!(young.unsure(&STRIPE).eq([7]), "what is still missing nobody was heard to have");
+    young.suppose(&STRIPE, 7, node(8), begin);
+    assert_eq!(young.judge(&STRIPE, LAZY, at(30)), Some(Judgement { spare: 3, ..waits }));
+    young.follow(&up, |gone| *gone == node(8), at(40));
+    assert_eq!(young.judge(&STRIPE, LAZY, at(40)), None);
+    learn(&mut young, &up);
+    assert!(
+        !young.is_unsure(&STRIPE) && young.asleep(&STRIPE, LAZY, at(40)).count() == 0,
+        "the shard is gone with its holder"
+    );
+}
+
+#[test]
+fn what_is_lost_is_not_what_sleepers_have() {
+    let begin = Instant::now();
+    let (mut locations, mut up) = whole(begin);
+    let mut young = Locations::default();
+    up.remove(&node(8));
+    up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
+    learn(&mut young, &up);
+    assert!(young.has_heard(&node(1)) && !young.has_heard(&node(8)));
+    // The third node has lost its shard, which explains the alert.
+    let all = up.keys().copied().collect();
+    let without = |lost: u8| up.keys().filter(move |id| **id != node(lost)).map(|id| (*id, usize::from(id.0[0]) - 1));
+    let scheme = Scheme::new(4, 4).unwrap();
+    for locations in [&mut young, &mut locations] {
+        locations.learn(STRIPE, (scheme, 50), &without(3).collect::<Vec<_>>(), &all, |node| node.0[0].into());
+        locations.lacks(&STRIPE);
+    }
+    assert!(young.unsure(&STRIPE).eq([7]) && !locations.is_unsure(&STRIPE));
+    // No known holder has lost anything, so the shard never existed.
+    learn(&mut young, &up);
+    young.suppose(&STRIPE, 7, node(8), begin);
+    learn(&mut young, &up);
+    young.lacks(&STRIPE);
+    assert!(!young.is_unsure(&STRIPE));
+}
+
+#[test]
+fn few_who_are_left_are_asked_at_once() {
+    let begin = Instant::now();
+    let (mut locations, mut up) = whole(begin);
+    // Two may go. A third leaves a margin of only one.
+    [3, 4].into_iter().for_each(|number| _ = up.remove(&node(number)));
+    locations.follow(&up, |_| false, begin);
+    assert!(locations.judge(&STRIPE, LAZY, begin).is_some());
+    up.remove(&node(5));
+    locations.follow(&up, |_| false, begin);
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None);
+}
+
+#[test]
+fn another_disk_is_another_holder() {
+    let begin = Instant::now();
+    let (mut locations, up) = whole(begin);
+    assert!(locations.heard(node(2), begin, &Bytes::from_static(b"new disk")));
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None);
+    assert_eq!(locations.doubted(&STRIPE), Some(BTreeSet::from([node(2)])), "it may have lost another one");
+    learn(&mut locations, &up);
+    assert_eq!(
+        locations.judge(&STRIPE, LAZY, begin),
+        Some(Judgement { condition: Condition::Whole, first: node(1), spare: 4 })
+    );
+    locations.doubt(STRIPE, [node(3)]);
+    assert_eq!(locations.doubted(&STRIPE), Some(BTreeSet::from([node(3)])));
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None, "a shard has moved");
+    learn(&mut locations, &up);
+    locations.follow(&up, |gone| *gone == node(8), begin);
+    assert_eq!(locations.judge(&STRIPE, LAZY, begin), None, "nobody waits for who is gone for good");
+    // A holder that is up without its shard has lost it. Nothing is known of a node absent since the start.
+    let others = up.iter().filter(|(id, _)| **id != node(3)).map(|(id, since)| (*id, *since)).collect();
+    let mut young = Locations::default();
+    up.iter().for_each(|(node, since)| _ = young.heard(*node, *since, &Bytes::from_static(b"disk")));
+    learn(&mut young, &others);
+    assert!(young.is_unsure(&STRIPE) && !locations.is_unsure(&STRIPE));
+}

@@ -1,0 +1,391 @@
+//! Plans a stripe's repair, as a pure function of its holders and the nodes that are up.
+//!
+//! Two planners with the same facts make the same plan. This module uses no clock, disk or network.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use potluck_proto::assignment::{Assignment, assign};
+use potluck_proto::id::NodeId;
+use potluck_proto::stripe::Scheme;
+use smallvec::SmallVec;
+
+/// What is known of one stripe.
+#[derive(Debug, Clone)]
+pub struct StripeFacts<'a> {
+    /// How it is coded.
+    pub scheme: Scheme,
+    /// All nodes of the ring in the stripe's walk order.
+    pub walk: &'a [NodeId],
+    /// The walk as if absent nodes were off the ring, which keeps the zones within their cap.
+    pub stand_ins: &'a [NodeId],
+    /// The nodes that are up.
+    pub up: &'a BTreeSet<NodeId>,
+    /// The indices that each node holds, as claimed or remembered. Leaving and lost nodes may be included.
+    pub live: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices that only briefly absent nodes hold. They count as kept, but not as reachable.
+    pub asleep: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices in each node's trash.
+    pub trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// The indices on evicted or excluded nodes. They do not count, but repair may read them.
+    pub evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
+    /// k of its shards were once proved to exist.
+    pub complete: bool,
+}
+
+/// A stripe's health.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Condition {
+    /// All n indices are on separate nodes that are up.
+    Whole,
+    /// All n indices are kept, but some are on briefly absent nodes, which repair waits for.
+    Waiting,
+    /// Some indices are missing, but enough are reachable.
+    Degraded,
+    /// So few are reachable that a repair goes before others: see [`URGENT_MARGIN`].
+    AtRisk,
+    /// Fewer than k of a once complete stripe are reachable. It is unreadable until holders return.
+    Unreadable,
+    /// Fewer than k are reachable, and no more were ever confirmed: an abandoned upload.
+    Unconfirmed,
+}
+
+impl Condition {
+    /// Classifies a stripe by its distinct shards: those `reachable`, those of them `spread` one to a node, and further
+    /// ones on nodes that are `asleep`. See [`StripeFacts::complete`].
+    #[must_use]
+    pub fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
+        if reachable < scheme.k() {
+            if complete { Self::Unreadable } else { Self::Unconfirmed }
+        } else if spread == scheme.n() {
+            Self::Whole
+        } else if spread <= scheme.k() + URGENT_MARGIN {
+            Self::AtRisk
+        } else if spread + asleep >= scheme.n() {
+            Self::Waiting
+        } else {
+            Self::Degraded
+        }
+    }
+
+    /// Whether the stripe needs no repair.
+    #[must_use]
+    pub fn is_kept(self) -> bool {
+        self <= Self::Waiting
+    }
+}
+
+/// One step of a repair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// The node takes the shard out of its trash.
+    Revive {
+        /// The node that has it.
+        node: NodeId,
+        /// The shard's index.
+        index: usize,
+    },
+    /// The shard is rebuilt from k others and put on the first of these nodes that takes it.
+    Rebuild {
+        /// The shard's index.
+        index: usize,
+        /// The candidates, best first.
+        targets: Vec<NodeId>,
+    },
+}
+
+/// Why nothing can or need be done for a stripe that lacks shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hindrance {
+    /// The missing shards are on sleeping nodes.
+    Sleepers,
+    /// Fewer than k are left to rebuild from.
+    Shards,
+    /// Every node that is up counts for the stripe already.
+    Nodes,
+    /// The nodes that could hold a shard accept none.
+    Room,
+}
+
+/// What a stripe needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// The stripe's health.
+    pub condition: Condition,
+    /// Distinct indices on nodes that are up.
+    pub reachable: usize,
+    /// Indices without a separate holder that is up.
+    pub missing: usize,
+    /// Why there are no steps although shards are missing.
+    pub hindrance: Option<Hindrance>,
+    /// The steps in order; empty if nothing can or need be done.
+    pub steps: Vec<Step>,
+    /// The nodes that may act, in turn: the live holders along the walk, then those off the ring. Without live holders,
+    /// the nodes that have a shard in their trash.
+    pub leaders: Vec<NodeId>,
+}
+
+/// With this many reachable shards beyond k, or fewer, a stripe is at risk.
+pub const URGENT_MARGIN: usize = 1;
+
+/// Assigns indices to homes by their holdings. A sleeping home keeps its index. Otherwise that index would go to a new
+/// home, which could not receive any shard until all homes are awake.
+#[must_use]
+pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
+    let homes = &facts.walk[..facts.walk.len().min(facts.scheme.n())];
+    assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.asleep.get(home)))
+}
+
+/// A separate holder for as many indices as possible, preferring nodes early in the walk.
+#[must_use]
+pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
+    let most = spread(facts.scheme.n(), &live_up(facts));
+    let (mut found, mut holders) = (BTreeSet::new(), Vec::new());
+    let elsewhere = facts.live.keys().filter(|node| !facts.walk.contains(node));
+    for node in facts.walk.iter().chain(elsewhere).filter(|node| facts.up.contains(node)) {
+        let next = facts.live.get(node).into_iter().flatten().find(|index| !found.contains(*index));
+        if let Some(index) = next {
+            found.insert(*index);
+            holders.push((*node, *index));
+        }
+    }
+    if holders.len() < most.len() { most.into_iter().map(|(index, node)| (node, index)).collect() } else { holders }
+}
+
+/// The holdings of the nodes that are up.
+fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>> {
+    let live = facts.live.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
+    live.map(|(node, held)| (*node, held)).collect()
+}
+
+/// Plans one stripe's repair.
+#[must_use]
+pub fn plan(facts: &StripeFacts<'_>) -> Plan {
+    let (n, k) = (facts.scheme.n(), facts.scheme.k());
+    let live_up = live_up(facts);
+    let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
+    let up_on_ring: Vec<NodeId> = facts.walk.iter().copied().filter(|node| facts.up.contains(node)).collect();
+    let mut leaders: Vec<NodeId> = up_on_ring.iter().copied().filter(|node| live_up.contains_key(node)).collect();
+    if leaders.len() < live_up.len() {
+        leaders.extend(live_up.keys().copied().filter(|node| !facts.walk.contains(node)));
+    }
+    if leaders.is_empty() {
+        // With no live holder, the nodes that have shards in their trash lead.
+        let in_trash = |node: &NodeId| facts.trash.get(node).is_some_and(|held| !held.is_empty());
+        leaders.extend(up_on_ring.iter().copied().filter(in_trash));
+        let elsewhere = |node: &NodeId| facts.up.contains(node) && in_trash(node) && !facts.walk.contains(node);
+        leaders.extend(facts.trash.keys().copied().filter(elsewhere));
+    }
+
+    // Two indices on one node are lost together, so each node counts for only one.
+    let spread = spread(n, &live_up);
+    let asleep = facts.asleep.values().flatten().copied();
+    let asleep: BTreeSet<usize> = asleep.filter(|index| *index < n && !spread.contains_key(index)).collect();
+    let condition = Condition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
+
+    // Missing indices first, then those that only share a node with another.
+    let mut wanting: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
+    wanting.sort_by_key(|index| (reachable.contains(index), *index));
+    // A sleeper's shard is never rebuilt. A copy in the trash costs nothing, and helps a stripe that is hard to read.
+    if condition >= Condition::AtRisk {
+        let is_in_trash =
+            |at: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(at));
+        wanting.extend(asleep.difference(&reachable).filter(is_in_trash));
+    }
+    let wants_none = wanting.is_empty();
+    wanting.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
+    let mut steps = Vec::new();
+    let mut to_rebuild = Vec::new();
+    let mut used: BTreeSet<NodeId> = spread.values().copied().collect();
+    for index in wanting {
+        // Reviving from the trash is free.
+        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
+        // A leaving node has dropped a shard that the stripe can do without.
+        let in_trash = in_trash.filter(|(node, _)| spread.len() <= k || facts.walk.contains(node));
+        let nearest =
+            in_trash.map(|(node, _)| *node).min_by_key(|node| (used.contains(node), walk_position(facts.walk, node)));
+        match nearest.filter(|_| !reachable.contains(&index)) {
+            Some(node) => {
+                used.insert(node);
+                steps.push(Step::Revive { node, index });
+            }
+            None if asleep.contains(&index) => {}
+            None => to_rebuild.push(index),
+        }
+    }
+    let mut sources = reachable.clone();
+    sources.extend(steps.iter().map(|step| match step {
+        Step::Revive { index, .. } | Step::Rebuild { index, .. } => *index,
+    }));
+    sources.extend(facts.evicted.values().flatten());
+    if sources.len() >= k {
+        let holds = |node: &NodeId| live_up.contains_key(node);
+        let mut free: Vec<NodeId> =
+            facts.stand_ins.iter().copied().filter(|node| facts.up.contains(node) && !used.contains(node)).collect();
+        free.sort_by_cached_key(holds);
+        place(facts, &to_rebuild, &free, &mut steps);
+    }
+    let hindrance = if !steps.is_empty() || spread.len() == n {
+        None
+    } else if sources.len() < k {
+        Some(Hindrance::Shards)
+    } else if wants_none {
+        Some(Hindrance::Sleepers)
+    } else if up_on_ring.len() <= spread.len() {
+        Some(Hindrance::Nodes)
+    } else {
+        Some(Hindrance::Room)
+    };
+    Plan { condition, reachable: reachable.len(), missing: n - spread.len(), hindrance, steps, leaders }
+}
+
+/// A maximum matching of indices and holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all planners
+/// find the same one.
+fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
+    /// Nodes are numbered in their order.
+    struct Matching {
+        /// Usually one holder per index.
+        holders_of: Vec<SmallVec<[usize; 2]>>,
+        index_of: Vec<Option<usize>>,
+        /// The index whose search last visited each node.
+        seen_for: Vec<Option<usize>>,
+    }
+    impl Matching {
+        fn augment(&mut self, index: usize, wanted: usize) -> bool {
+            for at in 0..self.holders_of[index].len() {
+                let node = self.holders_of[index][at];
+                if self.seen_for[node].replace(wanted) != Some(wanted)
+                    && self.index_of[node].is_none_or(|other| self.augment(other, wanted))
+                {
+                    self.index_of[node] = Some(index);
+                    return true;
+                }
+            }
+            false
+        }
+    }
+    let mut matching = Matching {
+        holders_of: vec![SmallVec::new(); n],
+        index_of: vec![None; live.len()],
+        seen_for: vec![None; live.len()],
+    };
+    for (node, held) in live.values().enumerate() {
+        held.range(..n).for_each(|index| matching.holders_of[*index].push(node));
+    }
+    for index in 0..n {
+        matching.augment(index, index);
+    }
+    let found = live.keys().zip(matching.index_of);
+    found.filter_map(|(node, index)| Some((index?, *node))).collect()
+}
+
+/// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
+fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<Step>) {
+    let assignment = assignment(facts);
+    let mut taken: BTreeSet<NodeId> = BTreeSet::new();
+    for &index in to_rebuild {
+        let home = assignment.home_of(index).filter(|home| free.contains(home) && !taken.contains(home));
+        let first = home.or_else(|| {
+            // A home that the assignment keeps for another missing index is left to that one.
+            let reserved = |node: &NodeId| {
+                to_rebuild.iter().any(|other| *other != index && assignment.home_of(*other) == Some(*node))
+            };
+            let candidates = || free.iter().copied().filter(|node| !taken.contains(node));
+            candidates().find(|node| !reserved(node)).or_else(|| candidates().next())
+        });
+        let Some(first) = first else { continue };
+        taken.insert(first);
+        let mut targets = vec![first];
+        targets.extend(free.iter().copied().filter(|node| *node != first));
+        steps.push(Step::Rebuild { index, targets });
+    }
+}
+
+fn walk_position(walk: &[NodeId], node: &NodeId) -> usize {
+    walk.iter().position(|other| other == node).unwrap_or(usize::MAX)
+}
+
+/// What one node should do with a surplus shard of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Surplus {
+    /// Send it to its home, which lacks it.
+    Send {
+        /// The home.
+        home: NodeId,
+    },
+    /// The home claims it. This copy goes to the trash once the home has been up long enough and proves its own.
+    Hand {
+        /// The home.
+        home: NodeId,
+    },
+}
+
+impl Surplus {
+    pub(crate) fn home(self) -> NodeId {
+        let (Self::Send { home } | Self::Hand { home }) = self;
+        home
+    }
+
+    pub(crate) fn is_send(self) -> bool {
+        matches!(self, Self::Send { .. })
+    }
+}
+
+/// The misplaced shards on `me`, each with its move. A shard whose home is not up waits.
+#[must_use]
+pub fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
+    surplus_by(&assignment(facts), facts, me)
+}
+
+/// As [`surplus`], with the facts' `assignment` computed once for many nodes.
+#[must_use]
+pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
+    let Some(mine) = facts.live.get(&me) else { return Vec::new() };
+    let mut found = Vec::new();
+    for &index in mine {
+        if !assignment.is_surplus(&me, index) {
+            continue;
+        }
+        let Some(home) = assignment.home_of(index).filter(|home| *home != me && facts.up.contains(home)) else {
+            continue;
+        };
+        let held = facts.live.get(&home).is_some_and(|held| held.contains(&index));
+        if !held {
+            found.push((index, Surplus::Send { home }));
+        } else if is_spare(facts, me, index) {
+            found.push((index, Surplus::Hand { home }));
+        }
+    }
+    found
+}
+
+/// Whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of another
+/// index and count for that one. The dropped shard would then be rebuilt at once.
+pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
+    let (n, mut live) = (facts.scheme.n(), live_up(facts));
+    let most = spread(n, &live).len();
+    let Some(mine) = live.get_mut(&me) else { return true };
+    let others = *mine - &BTreeSet::from([index]);
+    *mine = &others;
+    spread(n, &live).len() == most
+}
+
+/// The nodes along the walk that hold this shard and no other of the stripe, so that `me` may rely on them. A node with
+/// several shards counts for only one.
+pub fn keepers(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
+    let only = BTreeSet::from([index]);
+    others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))
+}
+
+/// The nodes along the walk with no shard of the stripe. They may take a shard that its home does not.
+pub fn refuges(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
+    others_up(facts, me).filter(|node| !facts.live.contains_key(node))
+}
+
+fn others_up(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
+    facts.walk.iter().copied().filter(move |node| *node != me && facts.up.contains(node))
+}
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+//! When each shard is audited, and by which of its stripe's other holders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+
+use crate::shift;
+
+/// Time in which each shard is due once. With whole days, a node that is off every night would never have some shards
+/// challenged. This gives four turns, at different hours, in two weeks.
+pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
+
+/// Time between two rounds of audits.
+pub const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Most of the due shards that a node challenges in a round. That is 4,600 a day, and all of them on a node with up to
+/// about 8,000 shards. A peer that has dropped one shard in a thousand fails several audits a day.
+pub(crate) const AUDITED: usize = 8;
+pub(crate) const AUDITED_IN_CYCLE: u64 = AUDITED as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / shift::ONE_IN as u64;
+
+/// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
+pub(crate) const DOUBTED: usize = 4;
+
+/// The number of the current cycle.
+pub(crate) fn cycle(now_ms: u64) -> usize {
+    (u128::from(now_ms) / CYCLE.as_millis()) as usize
+}
+
+/// A stripe's place in the cycle.
+pub(crate) fn place_of(stripe: &StripeId) -> u64 {
+    let [a, b, c, d, e, f, g, h, ..] = stripe.0;
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}
+
+/// The places due between two [working times](shift::working_ms).
+/// A clock change or a sleep yields at most two intervals' worth.
+pub(crate) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
+    let longest = (2 * shift::ONE_IN * INTERVAL).as_millis() as u64;
+    let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
+    let place = |ms: u64| {
+        let (cycle, within) = (CYCLE.as_millis(), u128::from(ms) % CYCLE.as_millis());
+        // Below 2^64, as `within` is below `cycle`.
+        ((within << 64) / cycle) as u64
+    };
+    let (from, to) = (place(last_ms), place(now_ms));
+    if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
+}
+
+/// The holder and shard for `me` to challenge. Each holder has one challenger, which changes with every cycle.
+pub(crate) fn turn(live: &BTreeMap<NodeId, BTreeSet<usize>>, me: NodeId, cycle: usize) -> Option<(NodeId, usize)> {
+    let own = live.keys().position(|node| *node == me)?;
+    let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
+    let (node, held) = live.iter().nth((own + 1 + cycle % others) % live.len())?;
+    let index = held.iter().nth(cycle / others % held.len().max(1))?;
+    Some((*node, *index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_place_has_its_turn_once_in_a_cycle() {
+        let cycle = CYCLE.as_millis() as u64;
+        let (mut now, mut next) = (5 * cycle, 0);
+        while now < 6 * cycle {
+            let last = now;
+            now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);
+            for places in places(last, now) {
+                if !places.is_empty() {
+                    assert_eq!(places.start, next);
+                    next = places.end;
+                }
+            }
+        }
+        assert_eq!(next, u64::MAX, "to the end, and from the beginning on");
+        // A turn that comes while a machine is off at night comes by day next time.
+        let hours: BTreeSet<u64> = (0..4).map(|turn| turn * cycle / 3_600_000 % 24).collect();
+        assert_eq!(hours, BTreeSet::from([0, 13, 2, 15]));
+        // Setting the clock by years causes no storm.
+        let storm: u64 = places(cycle, 500 * cycle).iter().map(|places| places.end - places.start).sum();
+        assert!(storm < u64::MAX / 1_000);
+        assert_eq!(places(9 * cycle, 3 * cycle + 5).iter().map(|places| places.end - places.start).sum::<u64>(), 0);
+    }
+
+    #[test]
+    fn who_is_off_for_ten_hours_a_day_has_each_shard_challenged_within_two_weeks() {
+        const HOUR: u64 = 3600;
+        for (place, sleeps) in (0..CYCLE.as_secs() / HOUR).flat_map(|place| (0..24).map(move |sleeps| (place, sleeps)))
+        {
+            let turns = (0..20).map(|cycle| cycle * CYCLE.as_secs() / HOUR + place);
+            let heard: Vec<u64> = turns.filter(|hour| (hour + 24 - sleeps) % 24 >= 10).collect();
+            assert!(heard[0] <= 14 * 24 && heard.windows(2).all(|two| two[1] - two[0] <= 14 * 24), "{place} {sleeps}");
+        }
+    }
+
+    #[test]
+    fn each_holder_is_challenged_by_one_other_and_in_time_by_all() {
+        let live: BTreeMap<NodeId, BTreeSet<usize>> =
+            (0..8).map(|number| (NodeId([number; 32]), BTreeSet::from([usize::from(number)]))).collect();
+        let mut pairs = BTreeSet::new();
+        for cycle in 0..7 {
+            let challenged: BTreeSet<NodeId> =
+                live.keys().map(|me| turn(&live, *me, cycle).unwrap()).map(|(node, _)| node).collect();
+            assert_eq!(challenged.len(), 8);
+            pairs.extend(live.keys().map(|me| (*me, turn(&live, *me, cycle).unwrap())));
+        }
+        assert!(pairs.len() == 56 && pairs.iter().all(|(me, (node, _))| me != node));
+        assert_eq!(turn(&live, NodeId([99; 32]), 0), None);
+    }
+}

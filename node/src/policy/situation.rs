@@ -1,0 +1,72 @@
+//! Everything that repair's decisions depend on besides the stripes themselves.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
+
+use super::refusals::{Refusals, Refusing};
+use super::scores::Scores;
+use crate::config::Config;
+use crate::membership::View;
+
+/// The cluster as one node sees it at one moment.
+pub struct Situation<'a> {
+    /// The members, and which of them are up.
+    pub view: Arc<View>,
+    /// How far each peer is trusted.
+    pub scores: &'a Scores,
+    /// The peers that refused shards lately.
+    pub refusals: &'a Refusals,
+    /// The operator's settings.
+    pub config: &'a Config,
+    /// Whether this node is leaving the cluster.
+    pub leaving: bool,
+    /// Time since this node started.
+    pub uptime: Duration,
+    /// The moment.
+    pub now: Instant,
+}
+
+impl Situation<'_> {
+    /// All nodes of the ring in the stripe's order.
+    pub(super) fn walk(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
+        self.view.ring.walk_stripe(stripe, scheme).iter().collect()
+    }
+
+    /// Whether `node` has room and is not among those `refusing`.
+    pub(super) fn takes(&self, node: &NodeId, refusing: &Refusing) -> bool {
+        self.view.table.takes_shards(node) && !refusing.has(node)
+    }
+
+    /// The nodes that a put would choose now, and the full ones that it would pass on the way.
+    pub(super) fn likely(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
+        self.along_walk(stripe, scheme, scheme.n(), |_| true)
+    }
+
+    /// The likely holders, as many nodes again that may once have stood in for them, and the nodes that are leaving.
+    pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
+        let mut nodes = self.along_walk(stripe, scheme, 2 * scheme.n(), |_| true);
+        nodes.extend(self.view.off_ring());
+        nodes
+    }
+
+    /// The nodes that are up, along the stripe's walk, until `count` of them have room and are `trusted`.
+    pub(crate) fn along_walk(
+        &self,
+        stripe: &StripeId,
+        scheme: Scheme,
+        mut count: usize,
+        trusted: impl Fn(&NodeId) -> bool,
+    ) -> BTreeSet<NodeId> {
+        let is_wanted = |node: &NodeId| {
+            let is_wanted = count > 0;
+            count -= usize::from(is_wanted && self.view.table.takes_shards(node) && trusted(node));
+            is_wanted
+        };
+        self.view.ring.walk_stripe(stripe, scheme).among(self.view.present()).iter().take_while(is_wanted).collect()
+    }
+}

@@ -1,0 +1,115 @@
+//! Where shards come from and go to.
+
+use super::*;
+use crate::policy::moves::{Handoff, STEADY_AFTER};
+use crate::policy::plan::Surplus;
+use crate::policy::refusals::Refused;
+
+/// This node, the ninth of the walk, stands in for the home of shard 4.
+fn stand_in() -> (World, Ledger) {
+    let (mut world, mut ledger) = World::new(10, 8);
+    world.held.remove(&4);
+    world.held.insert(8, 4);
+    world.pass(&mut ledger);
+    (world, ledger)
+}
+
+fn moves(world: &mut World, ledger: &mut Ledger, cause: Cause, is_full: bool) -> Vec<Surplus> {
+    let found = world.look(ledger, cause);
+    ledger.moves(&world.at(), &found, cause, is_full).into_iter().map(|(.., what)| what).collect()
+}
+
+fn refuse(world: &World, place: usize) {
+    world.refusals.add(world.walk[place], Refused::Room { len: 1 }, &world.view.table, world.now);
+}
+
+#[test]
+fn a_home_that_arrives_is_asked_once() {
+    let (mut world, mut ledger) = stand_in();
+    for (is_up, looks) in [(false, vec![]), (true, vec![(Cause::Change, vec![4])]), (true, vec![])] {
+        world.set_up(&[4], is_up);
+        world.pass(&mut ledger);
+        assert_eq!(world.looks, looks);
+    }
+}
+
+#[test]
+fn a_shard_goes_home_only_after_all_holders_were_asked() {
+    let (mut world, mut ledger) = stand_in();
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Change, false), []);
+    assert_eq!(ledger.agenda.take(world.now), Some((Cause::Verify, vec![STRIPE])));
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), [Surplus::Send { home: world.walk[4] }]);
+    refuse(&world, 4);
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), []);
+}
+
+#[test]
+fn a_copy_stays_until_its_home_is_steady_or_the_disk_is_full() {
+    let (mut world, mut ledger) = stand_in();
+    world.held.insert(4, 4);
+    let hand = [Surplus::Hand { home: world.walk[4] }];
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), []);
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, true), hand);
+    world.now += STEADY_AFTER;
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), hand);
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Change, false), [], "not on memory alone");
+}
+
+#[test]
+fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
+    let (mut world, mut ledger) = stand_in();
+    world.held.insert(4, 4);
+    world.now += STEADY_AFTER;
+    let hand = [Surplus::Hand { home: world.walk[4] }];
+    (0..200).for_each(|hour| world.scores.saw([(world.walk[4], hour > 80)], hour * 3_600_000));
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), []);
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, true), hand);
+    (200..800).for_each(|hour| world.scores.saw([(world.walk[4], true)], hour * 3_600_000));
+    assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), hand);
+}
+
+#[test]
+fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
+    let (mut world, mut ledger) = stand_in();
+    let mut handoff = |world: &mut World| {
+        world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1
+    };
+    assert_eq!(handoff(&mut world), Handoff::Send([4, 6, 7, 9].map(|place| world.walk[place]).into()));
+    refuse(&world, 4);
+    assert_eq!(handoff(&mut world), Handoff::Send([6, 7, 9].map(|place| world.walk[place]).into()));
+    for (place, is_home) in [(6, false), (4, true)] {
+        world.held.insert(place, 4);
+        assert_eq!(handoff(&mut world), Handoff::Drop { keeper: world.walk[place], is_home });
+    }
+}
+
+#[test]
+fn a_move_is_told_to_the_holders_and_homes_that_are_up() {
+    let (mut world, mut ledger) = stand_in();
+    world.held.insert(9, 1);
+    world.set_up(&[1], false);
+    let found = world.look(&mut ledger, Cause::Search);
+    assert_eq!(world.places(&found.placement(&world.at(), &STRIPE).audience()), [0, 2, 3, 4, 5, 9]);
+}
+
+#[test]
+fn a_rebuild_reads_its_own_shard_first_and_distrusted_ones_last() {
+    let (mut world, mut ledger) = stand_in();
+    (0..3).for_each(|_| world.scores.audited(world.walk[0], false));
+    // The scheme has no such index.
+    world.held.insert(7, 6);
+    let found = world.look(&mut ledger, Cause::Repair);
+    let sources = found.placement(&world.at(), &STRIPE).sources(|node| world.place(node));
+    assert_eq!(sources.iter().map(|(node, _)| world.place(node)).collect::<Vec<_>>(), [8, 1, 2, 3, 5, 0]);
+}
+
+#[test]
+fn no_more_is_rebuilt_than_nodes_take_and_suspect_ones_come_last() {
+    let (mut world, mut ledger) = World::settled(10, 0);
+    let found = world.look(&mut ledger, Cause::Repair);
+    refuse(&world, 6);
+    world.scores.audited(world.walk[7], false);
+    let mut to_rebuild: Vec<_> = (0..4).map(|index| (index, world.walk[6..].to_vec())).collect();
+    found.placement(&world.at(), &STRIPE).choose_targets(&mut to_rebuild, |node| *node == world.walk[8]);
+    assert_eq!(to_rebuild, [0, 1, 2].map(|index| (index, [9, 8, 7].map(|place| world.walk[place]).to_vec())));
+}

@@ -1,0 +1,98 @@
+//! The ledger beside an inventory of many stripes.
+
+use potluck_proto::id::Digest;
+use potluck_proto::short::Reason;
+
+use super::*;
+use crate::policy::ledger::Inventoried;
+
+/// More than the window has room for.
+const STRIPES: u32 = 20_000;
+const WINDOW: usize = 8192;
+
+fn id(number: u32) -> StripeId {
+    StripeId(Digest::of(&number.to_le_bytes()).0)
+}
+
+impl World {
+    /// A stripe with a shard on each home but those in `lacking`; `None` if this node has none.
+    fn known(&self, stripe: StripeId, lacking: &[usize]) -> Option<Inventoried> {
+        let homes = self.view.ring.walk_stripe(&stripe, scheme()).take(6).into_iter().zip(0..);
+        let shards: Vec<_> = homes.filter(|(home, _)| !lacking.contains(&self.place(home))).collect();
+        let (_, index) = *shards.iter().find(|(home, _)| *home == self.view.me)?;
+        Some(Inventoried { stripe, held: Held { index, ..self.mine() }, has_lost: true, shards: shards.into() })
+    }
+
+    /// A pass up to its looks. Returns the stripes that got a place in the window.
+    fn triage(&self, ledger: &mut Ledger, lacking: impl Fn(&StripeId) -> Vec<usize>) -> Vec<StripeId> {
+        self.walk.iter().for_each(|node| ledger.locations.meet(*node, || self.now));
+        for node in ledger.follow(&self.at(), BTreeMap::new()) {
+            ledger.heard(&self.at(), node, &self.lineage(self.place(&node)).unwrap());
+        }
+        ledger.begin_pass(&self.at());
+        let known = |stripe: StripeId| self.known(stripe, &lacking(&stripe));
+        (0..STRIPES).map(id).filter_map(known).for_each(|known| ledger.triage(&self.at(), known, false));
+        let drawn = ledger.draw();
+        drawn.iter().filter_map(|stripe| known(*stripe)).for_each(|known| ledger.admit(&self.at(), known, false));
+        drawn
+    }
+}
+
+#[test]
+fn sound_and_sleeping_stripes_are_counted_without_a_look_or_any_memory() {
+    let (mut world, mut ledger) = World::new(6, 0);
+    assert_eq!(world.triage(&mut ledger, |_| vec![]), []);
+    let whole = ledger.end_pass(|_| true).whole;
+    assert!(whole.abs_diff(u64::from(STRIPES) / 6) < 600, "it is first for a sixth: {whole}");
+    world.set_up(&[3], false);
+    assert_eq!(world.triage(&mut ledger, |_| vec![]), []);
+    let counts = ledger.end_pass(|_| true);
+    assert!(counts.whole == 0 && counts.waiting > whole, "{counts:?}");
+    assert_eq!((ledger.locations.len(), ledger.repair_bytes(), ledger.is_idle(world.now)), (0, 0, true));
+}
+
+#[test]
+fn after_a_loss_the_weakest_fill_the_window_and_all_are_counted() {
+    let (world, mut ledger) = World::new(6, 0);
+    let is_weak = |stripe: &StripeId| stripe.0[20] < 25;
+    let drawn = world.triage(&mut ledger, |stripe| if is_weak(stripe) { vec![4, 5] } else { vec![5] });
+    assert_eq!((drawn.len(), ledger.locations.len()), (WINDOW, WINDOW));
+    assert_eq!(drawn.iter().filter(|it| is_weak(it)).count(), (0..STRIPES).map(id).filter(is_weak).count());
+    let is_first = |stripe: &StripeId| {
+        let lacking: &[usize] = if is_weak(stripe) { &[4, 5] } else { &[5] };
+        world.known(*stripe, lacking).unwrap().shards[0].0 == world.view.me
+    };
+    let outside = (0..STRIPES).map(id).filter(is_first).count() - drawn.iter().filter(|it| is_first(it)).count();
+    let (counts, repairing) = (ledger.end_pass(|_| true), Reason::ALL.iter().position(|it| *it == Reason::Repairing));
+    assert_eq!(
+        [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.backlog() as u64],
+        [outside as u64; 3]
+    );
+    assert!(outside > 0 && ledger.repair_bytes() >= outside as u64 * (4 << 20) && ledger.wants_more());
+}
+
+#[test]
+fn a_stand_in_gets_a_look_only_while_its_home_can_take_the_shard() {
+    let (mut world, mut ledger) = World::new(8, 6);
+    world.held = [0, 1, 2, 3, 4, 6].into_iter().zip(0..).collect();
+    for is_up in [false, true] {
+        world.set_up(&[5], is_up);
+        world.triage(&mut ledger, |_| (0..8).collect());
+        let shards = world.held.iter().map(|(place, index)| (world.walk[*place], *index as usize)).collect();
+        ledger.triage(&world.at(), Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards }, false);
+        assert_eq!(ledger.draw().len(), usize::from(is_up));
+    }
+}
+
+#[test]
+fn a_lost_shard_is_not_taken_to_be_on_a_sleeping_home() {
+    for has_lost in [true, false] {
+        let (mut world, mut ledger) = World::new(8, 0);
+        world.set_up(&[5], false);
+        world.held.remove(&5);
+        world.triage(&mut ledger, |_| (0..8).collect());
+        ledger.admit(&world.at(), Inventoried { has_lost, ..world.known(STRIPE, &[5]).unwrap() }, false);
+        world.look(&mut ledger, Cause::Change);
+        assert_eq!(ledger.queue.is_empty(), !has_lost);
+    }
+}

@@ -1,0 +1,149 @@
+//! Challenges: a peer proves that it holds a shard. Every result goes into the scores.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::proof::proves;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::CallError;
+use potluck_proto::wire::{self, Code, reply, request};
+use rand::RngExt;
+use tokio::time::Instant;
+
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::AuditResult;
+use crate::policy::census::{Answers, live_indices};
+use crate::store::{ShardKey, StoreError};
+
+/// Random places at which a node must prove a shard before another copy is dropped.
+const PLACES: usize = 4;
+
+/// The budget cost of a proof, in bytes: its size, plus a share of the disk read.
+const PROOF_BYTES: usize = 4096;
+
+/// Whether a node proves a shard in several places, so that another copy may be dropped.
+pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    for _ in 0..PLACES {
+        if challenge(core, view, stripe, node, index).await != AuditResult::Passed {
+            return false;
+        }
+    }
+    true
+}
+
+/// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the header.
+pub(crate) async fn challenge(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> AuditResult {
+    match core.blocking(move |core| core.store.header(&stripe)).await {
+        Ok(Ok(header)) => challenge_by(core, view, &header, node, index).await,
+        _ => AuditResult::Unanswered,
+    }
+}
+
+/// As [`challenge`], with the header already read.
+pub(super) async fn challenge_by(
+    core: &Arc<Core>,
+    view: &View,
+    header: &SignedHeader,
+    node: NodeId,
+    index: usize,
+) -> AuditResult {
+    let stripe = header.id();
+    let Some(peer) = view.peer(&node) else { return AuditResult::Unanswered };
+    let offset = core.rng().random_range(0..u64::from(header.shard_len));
+    let stripe_id = Bytes::copy_from_slice(stripe.as_bytes());
+    let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
+    core.pace(PROOF_BYTES).await;
+    let began = Instant::now();
+    let result = match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+        Ok((reply::Kind::ProveShard(proof), _)) => {
+            let (root, len) = (header.shards.get(index), u64::from(header.shard_len));
+            let proved = root.is_some_and(|root| proves(root, len, offset, &proof.chunk, &proof.siblings));
+            if proved { AuditResult::Passed } else { AuditResult::Failed }
+        }
+        Ok(_) => AuditResult::Failed,
+        Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => AuditResult::Failed,
+        Err(error) => {
+            let evades = matches!(error, CallError::Deadline | CallError::Refused(_));
+            if evades && error.code() != Some(Code::Stopping) {
+                core.scores.evaded(node, Instant::now());
+            }
+            AuditResult::Unanswered
+        }
+    };
+    core.metrics.audits.with(result).inc();
+    if result != AuditResult::Unanswered {
+        core.scores.audited(node, result == AuditResult::Passed);
+    }
+    if result == AuditResult::Passed {
+        core.failed_audits.remove(&stripe, node, index);
+    }
+    if result == AuditResult::Failed {
+        core.failed_audits.add(stripe, node, index);
+        // The remembered holders are now wrong, so the stripe needs another look.
+        core.alerts.add_moved(stripe, BTreeSet::from([node]));
+        tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
+        ask_to_check(core, view, stripe, node, index).await;
+    }
+    result
+}
+
+/// Asks a holder to re-read a shard that failed. The holder finishes even if the call times out.
+pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) {
+    let Some(peer) = view.peer(&node) else { return };
+    let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+    let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
+    if let Err(error) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+        tracing::debug!(%error, "a node did not re-read a doubtful shard");
+    }
+}
+
+/// Records on a stripe's local shards that k of its shards have been proved.
+pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
+    let marked = core.blocking(move |core| {
+        for index in live_indices(&core.store.held(&stripe)) {
+            core.store.set_complete(ShardKey { stripe, index })?;
+        }
+        Ok::<_, StoreError>(())
+    });
+    if let Err(error) = marked.await.map_err(StoreError::Io).flatten() {
+        tracing::error!(%error, "a stripe cannot be marked complete");
+    }
+    core.inventory.own.nominate([stripe]);
+}
+
+/// Timeout for a call about one shard, not counting the transfer of its bytes.
+pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Stops counting the claims that have failed an audit. With `retry` each node may first prove its shard again.
+pub(super) async fn discount(core: &Arc<Core>, view: &View, answers: &mut Answers, retry: bool) {
+    // A node that times out is not waited for twice.
+    let mut silent = core.scores.excluded();
+    for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
+        for (node, index) in core.failed_audits.of(stripe) {
+            if !census.claims(&node, index) {
+                if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
+                    core.failed_audits.remove(stripe, node, index);
+                }
+                continue;
+            }
+            if retry && !silent.contains(&node) {
+                match challenge(core, view, *stripe, node, index).await {
+                    AuditResult::Passed => continue,
+                    AuditResult::Failed => {}
+                    AuditResult::Unanswered => _ = silent.insert(node),
+                }
+            }
+            census.disbelieve(node, index);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Empties a leaving node. Each shard goes to its home. If that is away, full or excluded, it goes to the next node
+//! without a shard of the stripe, so that one full disk cannot block the departure. A stripe that is wider than
+//! the remaining ring does without the shard.
+//!
+//! A node that calls itself a home keeps its copy. Any other holder might be leaving too, and hand its copy back. So
+//! the two sync their member tables before this node relies on it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use potluck_proto::id::{NodeId, StripeId};
+
+use super::challenge::is_safe_with;
+use super::rebuild::{self, Sent};
+use crate::core::{Core, Renewal};
+use crate::membership::{View, exchange};
+use crate::policy::census::NodesByStripe;
+use crate::policy::moves::{Assessed, Handoff, TRIES};
+
+/// The nodes whose tables were synced, so that each side knows whether the other is leaving.
+#[derive(Debug, Default)]
+struct Told(BTreeSet<NodeId>);
+
+impl Told {
+    async fn tell(&mut self, core: &Core, node: NodeId) -> bool {
+        if !self.0.contains(&node) {
+            let told = exchange::with(&core.membership, &core.swim, &core.endpoint, node, None).await;
+            if let Err(error) = told {
+                tracing::debug!(node = %node.short(), %error, "cannot tell a peer that this node is leaving");
+                return false;
+            }
+            self.0.insert(node);
+        }
+        core.membership.view().ring.nodes().contains(&node)
+    }
+}
+
+/// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
+pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe {
+    let (view, mut told, mut moved) = (&found.view, Told::default(), NodesByStripe::new());
+    // A leave can be called off at any moment.
+    for &stripe in found.stripes.keys().take_while(|_| core.leaving()) {
+        let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
+        for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
+            match handoff {
+                Handoff::Drop { keeper, is_home } => {
+                    let keeps = is_home || told.tell(core, keeper).await;
+                    if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, keeper).await {
+                        changed.extend([view.me, keeper]);
+                    }
+                }
+                Handoff::Forgo(holders) => {
+                    if forgo(core, view, &mut told, (stripe, index), holders).await {
+                        changed.insert(view.me);
+                    }
+                }
+                Handoff::Send(mut targets) => {
+                    targets.retain(|node| !taken.contains(node));
+                    taken.extend(offer(core, view, stripe, index, targets).await);
+                }
+            }
+        }
+        changed.extend(taken);
+    }
+    moved
+}
+
+/// Trashes a shard if all these `holders` stay, and prove theirs. Returns whether it did.
+async fn forgo(
+    core: &Arc<Core>,
+    view: &View,
+    told: &mut Told,
+    (stripe, index): (StripeId, usize),
+    holders: Vec<(NodeId, usize)>,
+) -> bool {
+    for (node, held) in holders {
+        if !(told.tell(core, node).await && is_safe_with(core, view, stripe, node, held).await) {
+            return false;
+        }
+    }
+    core.leaving() && rebuild::trash(core, stripe, index).await
+}
+
+/// Sends a shard to the first of `targets` that takes it, and returns that node.
+pub(super) async fn offer(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    index: usize,
+    targets: Vec<NodeId>,
+) -> Option<NodeId> {
+    for target in targets.into_iter().take(TRIES) {
+        match rebuild::send(core, view, stripe, index, target).await {
+            Sent::Taken => return Some(target),
+            // It may have the shard although its answer was lost.
+            Sent::Unheard => core.alerts.add_moved(stripe, [target].into()),
+            Sent::Refused => {}
+        }
+    }
+    None
+}
+
+/// Marks a leaving node as having left, once it is empty.
+pub(super) async fn finish(core: &Arc<Core>) {
+    if !core.leaving() || core.store.usage().shards > 0 {
+        return;
+    }
+    let view = core.membership.view();
+    if view.table.record(&view.me).is_some_and(|record| record.left) {
+        return;
+    }
+    match core.blocking(move |core| core.renew_record(Renewal::Left)).await.flatten() {
+        Ok(()) if !core.leaving() => {}
+        Ok(()) => {
+            tracing::info!("this node holds nothing any more and has left the cluster: it may be switched off")
+        }
+        Err(error) => tracing::error!(%error, "leaving cannot be written to disk"),
+    }
+}

@@ -1,0 +1,59 @@
+//! Tells peers that shards were lost or have moved.
+//!
+//! Nothing depends on delivery: a peer that misses a notice finds out when it next asks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire::{self, request};
+
+use super::poll::{ASK_DEADLINE, ASKED_AT_ONCE};
+use crate::core::Core;
+use crate::membership::View;
+use crate::policy::census::NodesByStripe;
+use crate::policy::ledger::Ledger;
+use crate::policy::moves::Assessed;
+
+/// Tells the ledger, and each stripe's holders and homes, which nodes hold other shards than before.
+pub(super) async fn moved(core: &Core, ledger: &mut Ledger, found: &Assessed, changes: NodesByStripe) {
+    let (at, mut news) = (core.situation(), BTreeMap::<NodeId, Vec<wire::Moved>>::new());
+    for (stripe, changed) in changes.into_iter().filter(|(_, changed)| !changed.is_empty()) {
+        let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
+        let told = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
+        ledger.locations.doubt(stripe, changed);
+        core.inventory.doubt(found.stripes[&stripe].vault, stripe);
+        for node in found.placement(&at, &stripe).audience() {
+            news.entry(node).or_default().push(told.clone());
+        }
+    }
+    tell(core, &at.view, news.into_iter().map(|(node, moved)| (node, wire::Alert { stripe: Bytes::new(), moved })))
+        .await;
+}
+
+/// Tells the other holders that this node has lost its live shards of these stripes.
+pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
+    let (at, mut alerts) = (core.situation(), Vec::new());
+    for stripe in stripes {
+        let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
+        let scheme = core.store.held(stripe).first().map(|held| held.scheme);
+        alerts.extend(ledger.to_alert(&at, stripe, scheme).into_iter().map(|node| (node, alert.clone())));
+    }
+    tell(core, &at.view, alerts.into_iter()).await;
+}
+
+/// Alerts nodes, a few at a time. After one failure a node is skipped, since each further alert would time out too.
+async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wire::Alert)>) {
+    let silent = &Mutex::new(BTreeSet::new());
+    let calls = alerts.map(|(node, alert)| async move {
+        let Some(peer) = view.peer(&node).filter(|_| !silent.lock().contains(&node)) else { return };
+        let alert = request::Kind::Alert(alert);
+        if let Err(error) = core.endpoint.call(&peer, alert, Vec::new(), ASK_DEADLINE).await {
+            tracing::debug!(%error, "an alert was not delivered");
+            silent.lock().insert(node);
+        }
+    });
+    stream::iter(calls).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<()>>().await;
+}

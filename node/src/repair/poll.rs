@@ -1,0 +1,138 @@
+//! Asks peers, in batches, what they hold of this node's stripes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::transport::{Endpoint, Peer};
+use potluck_proto::wire::{self, reply, request};
+
+use crate::core::Core;
+use crate::membership::View;
+use crate::policy::census::{Answers, Census, Claim};
+use crate::store::VaultTag;
+use crate::store::segments::LINEAGE_LEN;
+
+pub(crate) const ASKED_AT_ONCE: usize = 16;
+
+/// How long one node may take to answer a batch.
+pub(crate) const ASK_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Asks about each of `stripes` that is held here. `whom` names the nodes to ask.
+pub(crate) async fn ask(
+    core: &Core,
+    view: &View,
+    stripes: &[StripeId],
+    whom: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
+) -> Answers {
+    let mut answers = Answers { lineages: [(view.me, Some(core.store.lineage()))].into(), ..Answers::default() };
+    let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
+    for stripe in stripes {
+        let held = core.held(stripe);
+        let Some(mut census) = Census::new(view.me, &held, core.is_on_its_way_out(stripe, &held)) else { continue };
+        if !census.complete {
+            census.claim = claim(core, view, census.vault);
+        }
+        let nodes = whom(stripe, census.scheme);
+        nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
+        answers.asked.insert(*stripe, nodes);
+        answers.stripes.insert(*stripe, census);
+    }
+    gather(core, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
+    answers
+}
+
+/// What this node knows of the claim to a stripe that its inventory does not list.
+fn claim(core: &Core, view: &View, vault: VaultTag) -> Claim {
+    let mut vaults = view.table.vaults().map(|cert| cert.vault());
+    let vault = vaults.find(|id| VaultTag::from(id) == vault);
+    match vault.filter(|vault| view.head_list(vault).contains(&view.me)) {
+        Some(_) if core.inventory.lists_all(view) => Claim::Pending,
+        Some(_) => Claim::Unheard,
+        None => Claim::Unknown,
+    }
+}
+
+/// Asks all remaining nodes about the `short` stripes among the `answers`.
+pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answers, short: &[StripeId]) {
+    let asked = std::mem::take(&mut answers.asked);
+    // A node that has just timed out would hold the look up again.
+    let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
+    let open = |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
+    gather(core, view, answers, nodes.into_iter().map(open).filter(|(_, stripes)| !stripes.is_empty())).await;
+    answers.asked = asked;
+}
+
+/// Asks evicted nodes about the stripes that cannot be rebuilt without them. Hashes prove whatever they later give.
+pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers) {
+    let short = view.evicted().next().map(|_| short_of(core, answers, |_, scheme| scheme.k())).unwrap_or_default();
+    let mut replies =
+        ask_each(core, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
+    while let Some((node, stripes, reply)) = replies.next().await {
+        for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
+            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            census.add(node, &holding.live, &holding.trash);
+            census.discount(node);
+        }
+    }
+}
+
+/// The stripes with fewer than `enough` shards that count.
+pub(super) fn short_of(core: &Core, answers: &Answers, enough: impl Fn(&StripeId, Scheme) -> usize) -> Vec<StripeId> {
+    let excluded = core.scores.excluded();
+    answers.short_of(enough, |stripe, node, index| {
+        !excluded.contains(&node) && !core.failed_audits.of(stripe).contains(&(node, index))
+    })
+}
+
+async fn gather(core: &Core, view: &View, answers: &mut Answers, asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>) {
+    let mut replies = ask_each(core, view, asked);
+    while let Some((node, stripes, reply)) = replies.next().await {
+        answers.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
+        for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
+            let Some(census) = answers.stripes.get_mut(stripe) else { continue };
+            census.add(node, &holding.live, &holding.trash);
+            census.homes.extend(holding.home.then_some(node));
+            census.complete |= holding.complete;
+        }
+    }
+}
+
+/// Asks each of these nodes, a few at a time, what it holds of its stripes; `None` where no answer came.
+pub(crate) fn ask_each<'a>(
+    core: &'a Core,
+    view: &'a View,
+    asked: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
+) -> impl Stream<Item = (NodeId, Vec<StripeId>, Option<wire::HaveShardsReply>)> + Unpin + 'a {
+    let answers = asked.map(move |(node, stripes)| async move {
+        let answer = match view.peer(&node) {
+            Some(peer) => ask_one(&core.endpoint, &peer, &stripes).await,
+            None => None,
+        };
+        (node, stripes, answer)
+    });
+    Box::pin(stream::iter(answers).buffer_unordered(ASKED_AT_ONCE))
+}
+
+async fn ask_one(endpoint: &Endpoint, peer: &Peer, stripes: &[StripeId]) -> Option<wire::HaveShardsReply> {
+    let call = request::Kind::HaveShards(wire::HaveShards {
+        stripes: stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect(),
+        hold: None,
+    });
+    match endpoint.call(peer, call, Vec::new(), ASK_DEADLINE).await {
+        Ok((reply::Kind::HaveShards(reply), _))
+            if reply.holdings.len() == stripes.len() && reply.lineage.len() == LINEAGE_LEN =>
+        {
+            // The lineage is kept for long. Without a copy it would pin the whole reply in memory.
+            Some(wire::HaveShardsReply { lineage: Bytes::copy_from_slice(&reply.lineage), ..reply })
+        }
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(%error, "a node did not say what it holds");
+            None
+        }
+    }
+}

@@ -1,0 +1,503 @@
+//! Carries out plans: fetches k shards, rebuilds, verifies and places. Also moves surplus shards.
+//!
+//! It trusts no peer. Each rebuilt shard is checked against the header, and after a mismatch so are its sources. A
+//! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use potluck_proto::blocks::{self, BlockTree};
+use potluck_proto::buffers::{Buffer, Pool};
+use potluck_proto::codec::{Codec, CodecError};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::{CallError, frame_time};
+use potluck_proto::wire::{self, Code, reply, request};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::AuditResult;
+use crate::policy::budget::{shard_cost, stretch};
+use crate::policy::ledger::Outcome;
+use crate::policy::moves::Assessed;
+use crate::policy::plan::{Condition, Plan, Step};
+use crate::policy::refusals::Refused;
+use crate::store::{Check, ShardKey, StoreError, VaultTag};
+
+/// Stripes fetched at once. Each takes up to 16 MiB of memory.
+const FETCHED_AT_ONCE: usize = 2;
+
+/// Shards placed at once. With more going to one node, its first proof would queue behind them and seem evaded.
+const PLACED_AT_ONCE: usize = 2;
+
+/// Stripes that are repaired at once: some are placed while others are fetched.
+const STRIPES_AT_ONCE: usize = FETCHED_AT_ONCE + PLACED_AT_ONCE;
+
+/// Bytes of idle buffers kept for rebuilt shards.
+const POOL_LIMIT: usize = 16 << 20;
+
+static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+
+/// Timeout for fetching or placing a shard of this size. Repair gives way to the household, so it may be slow.
+fn deadline(bytes: usize) -> Duration {
+    CALL_DEADLINE + frame_time(bytes) - frame_time(0)
+}
+
+/// Nodes that failed to answer in this step. They are tried last, so that one cannot hold up every stripe.
+#[derive(Default)]
+struct Slow(Mutex<BTreeSet<NodeId>>);
+
+impl Slow {
+    fn note(&self, node: NodeId, error: &CallError) {
+        if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
+            self.nodes().insert(node);
+        }
+    }
+
+    fn is(&self, node: &NodeId) -> bool {
+        self.nodes().contains(node)
+    }
+
+    fn nodes(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Carries out plans, a few at once, within the budget. Returns each outcome and the nodes that gained shards.
+pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
+    let (fetches, places) = (Semaphore::new(FETCHED_AT_ONCE), Semaphore::new(PLACED_AT_ONCE));
+    let round = &Round { core, view: &found.view, found, slow: Slow::default(), fetches, places };
+    let repairs = found.plans.clone().into_iter().map(|(stripe, plan)| async move {
+        let mut changed = BTreeSet::new();
+        (stripe, round.repair(stripe, plan, &mut changed).await, changed)
+    });
+    stream::iter(repairs).buffer_unordered(STRIPES_AT_ONCE).collect().await
+}
+
+/// The state that the repairs of one step share.
+struct Round<'a> {
+    core: &'a Arc<Core>,
+    view: &'a View,
+    found: &'a Assessed,
+    slow: Slow,
+    /// Permits to fetch a stripe's shards, and to place a shard.
+    fetches: Semaphore,
+    places: Semaphore,
+}
+
+impl Round<'_> {
+    async fn repair(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
+        let (core, view, began) = (self.core, self.view, Instant::now());
+        let mut outcome = Outcome::Whole;
+        let mut to_rebuild = Vec::new();
+        let urgent = matches!(plan.condition, Condition::AtRisk | Condition::Unreadable);
+        for step in plan.steps {
+            match step {
+                Step::Revive { node, index } => {
+                    if revive(core, view, stripe, node, index).await {
+                        changed.insert(node);
+                    } else {
+                        outcome = Outcome::Partly;
+                    }
+                }
+                Step::Rebuild { index, targets } => to_rebuild.push((index, targets)),
+            }
+        }
+        if to_rebuild.is_empty() {
+            return outcome;
+        }
+        let shared = core.clone();
+        let header = match core.executor.run(move || shared.store.header(&stripe)).await {
+            Ok(Ok(header)) => Arc::new(header),
+            _ => return Outcome::Partly,
+        };
+        let turn = self.fetches.acquire().await;
+        // Other repairs may have met refusals meanwhile.
+        let lacks = to_rebuild.len();
+        self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
+        if to_rebuild.len() < lacks {
+            outcome = Outcome::Partly;
+        }
+        if to_rebuild.is_empty() {
+            return outcome;
+        }
+        let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
+        let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
+            Ok(shards) => shards,
+            Err(outcome) => return outcome,
+        };
+        drop(turn);
+        // The rebuilt shards match the header, which proves their k sources.
+        let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
+        // They do not prove that its put was acknowledged.
+        let mark = OptionFuture::from((plan.condition != Condition::Unconfirmed).then(|| mark_complete(core, stripe)));
+        match tokio::join!(place, mark).0 {
+            Outcome::Whole => outcome,
+            placed => placed,
+        }
+    }
+
+    /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
+    async fn fetch_and_rebuild(
+        &self,
+        header: &Arc<SignedHeader>,
+        wanted: &[usize],
+        urgent: bool,
+    ) -> Result<Vec<(usize, Bytes, BlockTree)>, Outcome> {
+        let (core, view, stripe) = (self.core, self.view, header.id());
+        let mut wrong = BTreeSet::new();
+        loop {
+            let siblings = self.fetch(header, &wrong, urgent).await;
+            let siblings = Arc::new(siblings.ok_or(Outcome::Partly)?);
+            match rebuild(core, header, &siblings, wanted).await {
+                Ok(Some(shards)) => return Ok(shards),
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::error!(%stripe, %error, "a stripe cannot be rebuilt");
+                    return Err(Outcome::Partly);
+                }
+            }
+            let unsound = unsound(core, header, &siblings).await;
+            if unsound.is_empty() {
+                tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
+                return Err(Outcome::Malformed);
+            }
+            for (node, index) in unsound {
+                tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
+                if node != view.me {
+                    core.scores.audited(node, false);
+                    core.failed_audits.add(stripe, node, index);
+                }
+                ask_to_check(core, view, stripe, node, index).await;
+                wrong.insert((node, index));
+            }
+        }
+    }
+
+    /// Fetches k distinct shards, skipping the `wrong` ones and trying further holders on failure. Verifies nothing.
+    async fn fetch(
+        &self,
+        header: &Arc<SignedHeader>,
+        wrong: &BTreeSet<(NodeId, usize)>,
+        urgent: bool,
+    ) -> Option<Vec<Sibling>> {
+        let (core, k) = (self.core, header.scheme.k());
+        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()));
+        let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
+        sources.retain(|source| !wrong.contains(source));
+        let mut sources = sources.into_iter();
+        let mut waiting = Vec::new();
+        let mut asked: BTreeSet<usize> = BTreeSet::new();
+        let mut got: BTreeMap<usize, Sibling> = BTreeMap::new();
+        let mut calls = FuturesUnordered::new();
+        loop {
+            while got.len() + calls.len() < k {
+                let next = sources.next().or_else(|| waiting.pop());
+                let Some((node, index)) = next else { break };
+                if got.contains_key(&index) {
+                    continue;
+                }
+                // Another holder of an index that is already on its way is kept for later.
+                if !asked.insert(index) && sources.len() > 0 {
+                    waiting.push((node, index));
+                    continue;
+                }
+                calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
+            }
+            let Some((node, index, shard)) = calls.next().await else { break };
+            match shard {
+                Some(bytes) => {
+                    core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
+                    got.insert(index, Sibling { node, index, bytes });
+                }
+                None => tracing::debug!(from = %node.short(), index, "a sibling could not be fetched"),
+            }
+            if got.len() >= k {
+                return Some(got.into_values().take(k).collect());
+            }
+        }
+        None
+    }
+
+    async fn fetch_one(
+        &self,
+        header: &Arc<SignedHeader>,
+        (node, index): (NodeId, usize),
+        urgent: bool,
+    ) -> Option<Bytes> {
+        let (core, view) = (self.core, self.view);
+        let (stripe, whole) = (header.id(), header.shard_len as usize);
+        if node == view.me {
+            core.pace_for(shard_cost(whole), urgent).await;
+            let shared = core.clone();
+            let read =
+                core.executor.run(move || shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
+            return read.ok()?.ok().map(|read| read.data);
+        }
+        let peer = view.peer(&node)?;
+        let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
+        while had < whole {
+            let length = stretch(whole - had, core.since_client());
+            core.pace_for(shard_cost(length), urgent).await;
+            let call = request::Kind::GetShard(wire::GetShard {
+                header_only: false,
+                stripe: Bytes::copy_from_slice(stripe.as_bytes()),
+                index: Some(index as u32),
+                offset: had as u64,
+                length: length as u64,
+            });
+            let asked = Instant::now();
+            let answer = core.endpoint.call(&peer, call, Vec::new(), left).await;
+            left = left.saturating_sub(asked.elapsed());
+            let (_, piece) = answer.inspect_err(|error| self.slow.note(node, error)).ok()?;
+            if piece.len() != length {
+                tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
+                ask_to_check(core, view, stripe, node, index).await;
+                return None;
+            }
+            had += length;
+            pieces.push(piece);
+        }
+        Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
+    }
+
+    /// Places each rebuilt shard on the first target that takes it. `began` is the start of the repair, for the log.
+    async fn place_all(
+        &self,
+        header: &Arc<SignedHeader>,
+        shards: Vec<(usize, Bytes, BlockTree)>,
+        to_rebuild: Vec<(usize, Vec<NodeId>)>,
+        urgent: bool,
+        began: Instant,
+        changed: &mut BTreeSet<NodeId>,
+    ) -> Outcome {
+        let (core, view, stripe) = (self.core, self.view, header.id());
+        let (mut outcome, mut taken, vault) = (Outcome::Whole, BTreeSet::new(), VaultTag::from(&header.vault));
+        for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
+            let mut placed = false;
+            for target in targets {
+                let refuses = || core.refusals.of(vault, header.shard_len, Instant::now()).has(&target);
+                if taken.contains(&target) || refuses() {
+                    continue;
+                }
+                // The permit is held until the target has proved the shard.
+                let _turn = self.places.acquire().await;
+                // A refused shard costs budget too, since it was sent.
+                core.pace_for(shard_cost(shard.len()), urgent).await;
+                let piece = Piece { header, index, shard: &shard, tree: &tree };
+                if !place(core, view, &self.slow, piece, target).await {
+                    continue;
+                }
+                // Even without a proof the target may have this shard, so it gets no other.
+                taken.insert(target);
+                changed.insert(target);
+                if target == view.me || challenge_by(core, view, header, target, index).await == AuditResult::Passed {
+                    core.metrics.repaired_shards.inc();
+                    core.metrics.repaired_bytes.inc_by(shard.len() as u64);
+                    let took_ms = began.elapsed().as_millis() as u64;
+                    tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
+                    placed = true;
+                    break;
+                }
+            }
+            if !placed {
+                outcome = Outcome::Partly;
+            }
+        }
+        outcome
+    }
+}
+
+/// An unverified shard and its source.
+struct Sibling {
+    node: NodeId,
+    index: usize,
+    bytes: Bytes,
+}
+
+/// Rebuilds the wanted shards; `None` if one does not match the header.
+///
+/// A match proves the siblings too: each of the k contributes to every other shard, so one wrong sibling gives a wrong
+/// result. Only crafted errors could cancel out, and then the result is still right.
+async fn rebuild(
+    core: &Arc<Core>,
+    header: &Arc<SignedHeader>,
+    siblings: &Arc<Vec<Sibling>>,
+    wanted: &[usize],
+) -> anyhow::Result<Option<Vec<(usize, Bytes, BlockTree)>>> {
+    let (header, siblings, wanted) = (header.clone(), siblings.clone(), wanted.to_vec());
+    let rebuilt = core.executor.run(move || {
+        let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
+        let mut shards: Vec<Buffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
+        let mut room: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
+        Codec::new(header.scheme).rebuild_into(&present, &wanted, &mut room)?;
+        let checked = wanted.iter().zip(shards).map(|(&index, shard)| {
+            let (root, tree) = blocks::hash_shard(&shard);
+            (root == header.shards[index]).then_some((index, shard.freeze(), tree))
+        });
+        Ok::<_, CodecError>(checked.collect())
+    });
+    Ok(rebuilt.await??)
+}
+
+/// The node and index of each sibling that does not match its hash in the header.
+async fn unsound(core: &Arc<Core>, header: &Arc<SignedHeader>, siblings: &Arc<Vec<Sibling>>) -> Vec<(NodeId, usize)> {
+    let (header, siblings) = (header.clone(), siblings.clone());
+    let checked = core.executor.run(move || {
+        let wrong = |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
+        siblings.iter().filter(wrong).map(|sibling| (sibling.node, sibling.index)).collect()
+    });
+    checked.await.unwrap_or_default()
+}
+
+/// A shard that is to be placed.
+struct Piece<'a> {
+    header: &'a Arc<SignedHeader>,
+    index: usize,
+    shard: &'a Bytes,
+    tree: &'a BlockTree,
+}
+
+/// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
+async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
+    let Piece { header, index, shard, tree } = piece;
+    let refused = |refused| core.refusals.add(target, refused, &view.table, Instant::now());
+    let no_room = Refused::Room { len: header.shard_len };
+    // The receiver must know which sweeps the shard outlives.
+    let sweep = core.sweeps.touched(&header.id());
+    if target == view.me {
+        let (shared, header, shard, tree) = (core.clone(), header.clone(), shard.clone(), tree.clone());
+        let put = core.executor.run(move || shared.store.put(&header, index, &shard, &tree, sweep)).await;
+        return match put {
+            Ok(Ok(_)) => true,
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "a rebuilt shard cannot be kept here");
+                refused(no_room);
+                false
+            }
+            Err(_) => false,
+        };
+    }
+    let Some(peer) = view.peer(&target) else { return false };
+    let call = request::Kind::PutShard(wire::PutShard {
+        header: header.bytes().clone(),
+        index: index as u32,
+        sweep,
+        ..Default::default()
+    });
+    match core.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
+        Ok((reply::Kind::PutShard(_), _)) => {
+            core.refusals.remove(target, &header.vault);
+            true
+        }
+        Ok(_) => false,
+        Err(error) => {
+            slow.note(target, &error);
+            tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
+            match error.code() {
+                // Every node refuses an ended vault too.
+                Some(Code::Quota | Code::VaultEnded) => refused(Refused::Quota { vault: header.vault }),
+                // A failing disk counts as full.
+                Some(Code::Full | Code::Internal) => refused(no_room),
+                _ => {}
+            }
+            false
+        }
+    }
+}
+
+async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    take_from_trash(core, view, stripe, node, index).await
+        && (node == view.me || challenge(core, view, stripe, node, index).await == AuditResult::Passed)
+}
+
+/// Has a node take a shard out of its trash. Returns whether it says that it has.
+pub(crate) async fn take_from_trash(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> bool {
+    if node == view.me {
+        let shared = core.clone();
+        let revived = core.executor.run(move || {
+            // After a start the set of condemned stripes fills only gradually, so check the header.
+            let is_condemned = shared.sweeps.condemns_held(&shared.store.header(&stripe)?);
+            if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
+        });
+        return matches!(revived.await, Ok(Ok(true)));
+    }
+    let Some(peer) = view.peer(&node) else { return false };
+    let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
+    let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(core.sweeps.touched(&stripe)) });
+    let Ok((reply::Kind::HaveShards(reply), _)) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await
+    else {
+        return false;
+    };
+    if !reply.holdings.first().is_some_and(|holding| holding.live.contains(&(index as u32))) {
+        // The node may have no room to record the revival. The next plan does without this copy.
+        core.failed_audits.add(stripe, node, index);
+        return false;
+    }
+    true
+}
+
+/// The result of sending a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sent {
+    /// The node has it.
+    Taken,
+    /// The node refused it, or it cannot be read here.
+    Refused,
+    /// The node did not answer.
+    Unheard,
+}
+
+/// Sends a local shard to another node.
+pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
+    let shared = core.clone();
+    let read = core.executor.run(move || {
+        let read = shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
+        let header = shared.store.header(&stripe)?;
+        Ok::<_, StoreError>((Arc::new(header), read))
+    });
+    let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
+    core.pace_for(shard_cost(read.data.len()), core.leaving()).await;
+    let slow = Slow::default();
+    let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree };
+    if !place(core, view, &slow, piece, to).await {
+        return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
+    }
+    core.metrics.rebalanced_shards.inc();
+    tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
+    Sent::Taken
+}
+
+/// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
+pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
+    is_safe_with(core, view, stripe, home, index).await && trash(core, stripe, index).await
+}
+
+/// Trashes a local shard that its stripe can do without. Returns whether it did.
+pub(super) async fn trash(core: &Arc<Core>, stripe: StripeId, index: usize) -> bool {
+    let shared = core.clone();
+    let trash = move || shared.store.trash(ShardKey { stripe, index }, shared.running_ms());
+    let trashed = core.executor.run(trash).await;
+    match trashed {
+        Ok(Ok(())) => {
+            tracing::debug!(stripe = %stripe.short(), index, "a surplus copy is trashed");
+            return true;
+        }
+        Ok(Err(error)) => tracing::error!(%error, "a surplus copy cannot be trashed"),
+        Err(error) => tracing::error!(%error, "a surplus copy cannot be trashed"),
+    }
+    false
+}

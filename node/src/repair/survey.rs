@@ -1,0 +1,262 @@
+//! The loop that drives repair: it asks what the [`Ledger`] wants to know, and carries out what it decides.
+//!
+//! Repairs go in short steps, so news is heard soon however long the queue is. Everything is idempotent: a step that is
+//! cut short or run twice does no harm.
+
+mod meanwhile;
+mod pass;
+mod rebalance;
+mod shedding;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use potluck_proto::id::StripeId;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use self::pass::{Passed, inventoried, trusts_inventory};
+use self::shedding::Shedding;
+use super::{challenge, notify, poll, rebuild};
+use crate::core::Core;
+use crate::metrics::label::Loop;
+use crate::policy::agenda::{BATCH, Cause};
+use crate::policy::budget::repair_cost;
+use crate::policy::census::{NodesByStripe, live_indices};
+use crate::policy::ledger::{Ledger, Outcome};
+use crate::policy::moves::Assessed;
+pub use crate::policy::moves::STEADY_AFTER;
+use crate::policy::plan::Step;
+use crate::policy::situation::Situation;
+
+/// One step repairs as much as the background budget allows in this time.
+const REPAIR_STEP: Duration = Duration::from_secs(4);
+
+/// How long changes of the view are gathered before the pass that they call for.
+const GATHER: Duration = Duration::from_millis(500);
+
+/// How long the notices of others' repairs are gathered before a look takes them in.
+const MOVES_GATHERED: Duration = Duration::from_secs(10);
+
+const LOOPS: [Loop; 3] = [Loop::Survey, Loop::Repair, Loop::Rebalance];
+
+enum Work {
+    Pass,
+    CatchUp,
+    Agenda,
+    Repair,
+}
+
+struct Survey<'a> {
+    core: &'a Arc<Core>,
+    ledger: Ledger,
+    shedding: Shedding,
+    /// When the last repair step ended.
+    repaired: Instant,
+    /// No figures are published out of turn before this time.
+    next_update: Instant,
+    passed: Option<Passed>,
+    /// Some shard has been placed or moved since the last pass began.
+    has_moved: bool,
+}
+
+/// Surveys and repairs until `stop` is set.
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let (ledger, now) = (Ledger::new(core.membership.view()), Instant::now());
+    let mut survey = Survey {
+        core: &core,
+        ledger,
+        shedding: Shedding::default(),
+        repaired: now,
+        next_update: now,
+        passed: None,
+        has_moved: false,
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = survey.run() => {}
+    }
+}
+
+impl<'a> Survey<'a> {
+    async fn run(&mut self) {
+        let core = self.core;
+        LOOPS.into_iter().for_each(|which| core.metrics.loop_started(which, core.uptime()));
+        let (mut views, mut view) = (core.membership.watch(), core.membership.view());
+        let mut next_pass = Instant::now() + GATHER;
+        let (mut soonest_pass, mut catch_up_due) = (next_pass, None);
+        loop {
+            if self.has_moved && self.ledger.wants_more() {
+                next_pass = next_pass.min(Instant::now() + GATHER);
+            }
+            let work = tokio::select! {
+                biased;
+                () = sleep_until(next_pass) => Work::Pass,
+                _ = views.changed() => {
+                    let at = core.situation();
+                    if self.ledger.is_pressing(&at, &view) {
+                        next_pass = next_pass.min(at.now + GATHER);
+                    } else if view.up != at.view.up {
+                        catch_up_due = self.sooner(catch_up_due, GATHER);
+                    }
+                    view = at.view;
+                    continue;
+                }
+                () = core.repair.pass_wanted.notified() => {
+                    next_pass = next_pass.min(soonest_pass);
+                    continue;
+                }
+                () = core.alerts.move_reported.notified(), if self.ledger.has_short() => {
+                    catch_up_due = self.sooner(catch_up_due, MOVES_GATHERED);
+                    continue;
+                }
+                () = sleep_until(catch_up_due.unwrap_or(next_pass)) => Work::CatchUp,
+                () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
+                () = core.alerts.wait() => Work::Agenda,
+                () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
+            };
+            let began = Instant::now();
+            match work {
+                Work::Pass => {
+                    (view, catch_up_due, self.has_moved) = (core.membership.view(), None, false);
+                    self.pass().await;
+                    core.metrics.surveyed(core.uptime());
+                    soonest_pass = Instant::now() + self.pause();
+                    next_pass = Instant::now() + core.config.survey_interval.max(self.pause());
+                }
+                Work::CatchUp => {
+                    catch_up_due = None;
+                    self.catch_up().await;
+                }
+                Work::Agenda => self.work_agenda().await,
+                Work::Repair => self.repair().await,
+            }
+            LOOPS.into_iter().for_each(|which| core.metrics.loop_ran(which, began.elapsed(), core.uptime()));
+        }
+    }
+
+    /// The time of a catching up that is wanted `within` so long, unless one is `due` earlier.
+    fn sooner(&self, due: Option<Instant>, within: Duration) -> Option<Instant> {
+        due.into_iter().chain([self.next_update.max(Instant::now() + within)]).min()
+    }
+
+    /// Tells the ledger which nodes are up and which shards have moved, and asks returned nodes for their lineage.
+    async fn follow(&mut self) -> Situation<'a> {
+        let (core, at) = (self.core, self.core.situation());
+        for node in core.inventory.holders().into_iter().filter(|_| trusts_inventory(core)) {
+            let generation = at.view.table.record(&node).map(|record| record.generation);
+            self.ledger.locations.meet(node, || core.scores.away_since(&node, generation, at.now));
+        }
+        self.ledger.set_unheard(core.inventory.unheard(&at.view));
+        let mut back = self.ledger.follow(&at, core.alerts.take_moved());
+        back.retain(|node| *node != at.view.me);
+        self.ledger.heard(&at, at.view.me, &core.store.lineage());
+        let mut replies = poll::ask_each(core, &at.view, back.into_iter().map(|node| (node, Vec::new())));
+        while let Some((node, _, reply)) = replies.next().await {
+            reply.iter().for_each(|reply| self.ledger.heard(&at, node, &reply.lineage));
+        }
+        drop(replies);
+        at
+    }
+
+    /// Looks at all stripes that are due, with a repair step and the moves after each batch.
+    async fn work_agenda(&mut self) {
+        self.take_alerts().await;
+        while let Some((cause, stripes)) = self.ledger.agenda.take(Instant::now()) {
+            if cause == Cause::Verify && self.ledger.misses_anybody(&self.core.membership.view()) {
+                let later = Instant::now() + self.core.config.survey_interval;
+                stripes.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, later, cause));
+                return;
+            }
+            let found = self.look(&stripes, cause).await;
+            self.publish_if_due();
+            self.repair().await;
+            self.rebalance(&found, cause).await;
+            // Alerts do not follow each other, or a stream of them would keep the pass from ending.
+            if cause != Cause::Loss {
+                self.take_alerts().await;
+            }
+        }
+    }
+
+    /// Puts the stripes that have lost a shard on the agenda. If this node has no other, it alerts the holders instead.
+    async fn take_alerts(&mut self) {
+        let (core, now) = (self.core, Instant::now());
+        let is_held = |stripe: &StripeId| live_indices(&core.store.held(stripe)).next().is_some();
+        let (held, gone): (Vec<_>, Vec<_>) = core.alerts.take().into_iter().partition(is_held);
+        held.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, now, Cause::Loss));
+        for batch in gone.chunks(BATCH) {
+            notify::lost(core, &self.ledger, batch).await;
+        }
+    }
+
+    /// Asks about a batch of stripes and lets the ledger judge the answers.
+    async fn look(&mut self, stripes: &[StripeId], cause: Cause) -> Assessed {
+        let (core, ledger) = (self.core, &mut self.ledger);
+        let at = core.situation();
+        ledger.follow(&at, core.alerts.take_moved());
+        let wanted: Vec<_> = stripes.iter().filter(|stripe| !core.sweeps.has_condemned(stripe)).copied().collect();
+        for stripe in wanted.iter().filter(|_| trusts_inventory(core)) {
+            if ledger.locations.scheme(stripe).is_none()
+                && let Some(known) = inventoried(core, &at.view, *stripe, &core.store.held(stripe))
+            {
+                ledger.remember(&at, known, false);
+            }
+        }
+        let mut answers =
+            poll::ask(core, &at.view, &wanted, |stripe, scheme| ledger.whom(&at, stripe, scheme, cause)).await;
+        if cause.searches() {
+            let short = poll::short_of(core, &answers, |stripe, scheme| ledger.enough(stripe, scheme));
+            poll::ask_everybody(core, &at.view, &mut answers, &short).await;
+        }
+        ledger.complete(&at, &mut answers);
+        challenge::discount(core, &at.view, &mut answers, cause == Cause::Repair).await;
+        poll::ask_evicted(core, &at.view, &mut answers).await;
+        ledger.assess(&Situation { view: at.view, ..core.situation() }, cause, answers)
+    }
+
+    /// Repairs the stripes that can wait least.
+    async fn repair(&mut self) {
+        let core = self.core;
+        let stripes = self.ledger.queue.take(core.config.background_budget * REPAIR_STEP.as_secs());
+        if !stripes.is_empty() {
+            let (began, pauses, mut bytes) = (Instant::now(), core.repair.pauses.load(Ordering::Relaxed), 0);
+            let (found, mut moved) = (self.look(&stripes, Cause::Repair).await, NodesByStripe::new());
+            self.ledger.moves(&core.situation(), &found, Cause::Repair, false);
+            for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
+                core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
+            }
+            for (stripe, outcome, changed) in self.heeding(rebuild::carry_out(core, &found)).await {
+                if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
+                    core.metrics.repair_seconds.observe(took.as_secs_f64());
+                }
+                let plan = found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
+                let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, Step::Rebuild { .. })));
+                bytes += rebuilds.map_or(0, |(_, plan)| repair_cost(&found.stripes[&stripe], plan.steps.len()));
+                self.ledger.repaired(&core.situation(), stripe, outcome, !changed.is_empty());
+                moved.insert(stripe, changed);
+            }
+            core.metrics.repair_queue.set(self.ledger.backlog() as i64);
+            self.has_moved |= moved.values().any(|changed| !changed.is_empty());
+            notify::moved(core, &mut self.ledger, &found, moved).await;
+            self.publish_if_due();
+            // A failure or a user's pause says nothing about the lines.
+            if bytes > 0 && core.repair.pauses.load(Ordering::Relaxed) == pauses {
+                core.repair.speed.lock().add(bytes, began.elapsed());
+            }
+        }
+        self.repaired = Instant::now();
+    }
+
+    /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
+    async fn yield_to_repair(&mut self) -> bool {
+        if self.repaired.elapsed() >= REPAIR_STEP {
+            self.repair().await;
+        }
+        self.publish_if_due();
+        self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
+    }
+}

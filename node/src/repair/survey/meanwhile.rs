@@ -1,0 +1,74 @@
+//! Keeps the survey's figures current between two passes.
+//!
+//! On a low budget a single repair or move takes minutes. So the node goes on looking at losses while it waits.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep_until};
+
+use super::Survey;
+use crate::policy::agenda::Cause;
+
+/// The shortest time between two updates out of turn, and what each short stripe adds to it.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
+
+impl Survey<'_> {
+    /// Waits for `work`, and looks at the losses that are reported meanwhile.
+    pub(super) async fn heeding<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let (core, mut work) = (self.core, pin!(work));
+        loop {
+            let next_update = self.next_update;
+            let loss = async {
+                core.alerts.wait().await;
+                sleep_until(next_update).await;
+            };
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                () = loss => {}
+            }
+            let mut catching_up = self.catch_up();
+            tokio::select! {
+                biased;
+                () = &mut catching_up => {}
+                done = &mut work => {
+                    catching_up.await;
+                    return done;
+                }
+            }
+        }
+    }
+
+    /// Looks at the stripes that have lost a shard, or that others have repaired. It repairs and moves nothing.
+    pub(super) fn catch_up(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let view = self.follow().await.view;
+            self.take_alerts().await;
+            let lost = self.ledger.agenda.take_for(Cause::Loss, Instant::now());
+            for (stripes, cause) in [(lost, Cause::Loss), (self.ledger.unsettled(&view), Cause::Change)] {
+                let found = self.look(&stripes, cause).await;
+                self.ledger.moves(&self.core.situation(), &found, Cause::Repair, false);
+            }
+            self.publish(false);
+        })
+    }
+
+    /// Publishes the work that is left, unless that was done a moment ago.
+    pub(super) fn publish_if_due(&mut self) {
+        if Instant::now() >= self.next_update {
+            self.publish(true);
+        }
+    }
+
+    /// Figures that `are_interim` come before looks that are due.
+    pub(super) fn publish(&mut self, are_interim: bool) {
+        let progress = self.ledger.progress(&self.core.situation(), self.core.store.usage().shards, are_interim);
+        self.core.repair.progress.send_replace(Some(Arc::new(progress)));
+        let short = u32::try_from(self.ledger.short()).unwrap_or(u32::MAX);
+        self.next_update = Instant::now() + SHORTEST_PAUSE.max(PAUSE_A_STRIPE * short);
+    }
+}

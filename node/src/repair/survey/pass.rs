@@ -1,0 +1,138 @@
+//! A pass: visits every stripe held here, and publishes how they stand.
+//!
+//! It costs a few microseconds for each stripe. So a large node makes fewer, and none while nothing changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::StripeId;
+use tokio::time::Instant;
+
+use super::Survey;
+use crate::core::Core;
+use crate::counting;
+use crate::inventory::stripes::Need;
+use crate::membership::View;
+use crate::policy::agenda::BATCH;
+use crate::policy::census::live_indices;
+use crate::policy::counts::Counts;
+use crate::policy::ledger::Inventoried;
+use crate::repair::departure;
+use crate::store::Held;
+
+/// The pause between two passes, for each shard held: while things change, and while they do not.
+const PAUSE_A_SHARD: Duration = Duration::from_micros(200);
+const REST_A_SHARD: Duration = Duration::from_millis(2);
+
+/// The shortest pause between a pass and one that a caller wants.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a pass waits for the inventory to hear all nodes, and what each shard held adds to that.
+const SETTLING: Duration = Duration::from_secs(3);
+const SETTLING_A_SHARD: Duration = Duration::from_micros(50);
+
+/// The last pass, with all that its counts depend on besides the time.
+pub(super) struct Passed {
+    counts: Counts,
+    view: Arc<View>,
+    /// The inventory's version, and the number of the store's next change.
+    versions: (u64, u64),
+    had_unheard: bool,
+    at: Instant,
+}
+
+fn versions(core: &Core) -> (u64, u64) {
+    (core.inventory.version(), core.store.with_table(|table| table.changes().next()))
+}
+
+fn for_each_shard(core: &Core, time: Duration) -> Duration {
+    time * u32::try_from(core.store.usage().shards).unwrap_or(u32::MAX)
+}
+
+/// Whether the inventory hears of every change. Nodes up to 0.3 tell of none.
+pub(super) fn trusts_inventory(core: &Core) -> bool {
+    !core.inventory.has_older()
+}
+
+/// A local stripe as the inventory knows it; `None` if it is not counted here, or its put may still be running.
+pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
+    let first = *held.first()?;
+    let mut known = core.inventory.known(core.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
+    if (known.need == Need::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
+        return None;
+    }
+    let has_lost = known.has_lost || known.shards.iter().any(|(node, _)| view.gone(node));
+    known.shards.retain(|(node, _)| *node != view.me);
+    known.shards.extend(live_indices(held).map(|index| (view.me, index)));
+    let complete = first.complete || known.need == Need::Listed;
+    Some(Inventoried { stripe, held: Held { complete, ..first }, has_lost, shards: known.shards })
+}
+
+impl Survey<'_> {
+    /// The pause between a pass and one that a caller wants.
+    pub(super) fn pause(&self) -> Duration {
+        for_each_shard(self.core, PAUSE_A_SHARD).max(SHORTEST_PAUSE)
+    }
+
+    /// The counts of the last pass, if another would find the same.
+    fn unchanged(&self) -> Option<Counts> {
+        let (core, view) = (self.core, self.core.membership.view());
+        let last = self.passed.as_ref().filter(|last| last.at.elapsed() < for_each_shard(core, REST_A_SHARD))?;
+        let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(core);
+        let is_idle = self.ledger.is_idle(Instant::now()) && !core.alerts.has_moved() && !core.leaving();
+        (is_same && is_idle && !last.had_unheard && core.inventory.unheard(&view).is_empty()).then_some(last.counts)
+    }
+
+    pub(super) async fn pass(&mut self) {
+        let core = self.core;
+        let (counts, up) = match self.unchanged() {
+            Some(counts) => (counts, core.membership.view().up.keys().copied().collect()),
+            None => {
+                let passed = self.visit_all().await;
+                let passed = self.passed.insert(passed);
+                (passed.counts, passed.view.up.keys().copied().collect())
+            }
+        };
+        core.metrics.repair_queue.set(self.ledger.backlog() as i64);
+        core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
+        self.publish(false);
+        self.shed().await;
+        departure::finish(core).await;
+    }
+
+    async fn visit_all(&mut self) -> Passed {
+        counting::settle(self.core, SETTLING + for_each_shard(self.core, SETTLING_A_SHARD)).await;
+        let (versions, at) = (versions(self.core), self.follow().await);
+        let (core, ledger) = (self.core, &mut self.ledger);
+        let had_unheard = !core.inventory.unheard(&at.view).is_empty();
+        let (resume, is_trusted, is_full) = (ledger.resume(), trusts_inventory(core), core.store.full());
+        if ledger.begin_pass(&at) {
+            self.shedding.retry_now();
+        }
+        // From where the last pass ran out of room to the end, then from the beginning to there.
+        for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
+            loop {
+                let mut page = core.store.page(after, BATCH);
+                page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
+                let Some((last, _)) = page.last() else { break };
+                after = Some(*last);
+                for (stripe, held) in page.iter().filter(|(stripe, _)| !core.sweeps.has_condemned(stripe)) {
+                    ledger.note_live(&at, *stripe, held);
+                    match is_trusted.then(|| inventoried(core, &at.view, *stripe, held)).flatten() {
+                        Some(known) => ledger.triage(&at, known, is_full),
+                        None => ledger.visit(&at, *stripe),
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        for stripe in ledger.draw() {
+            let known = inventoried(core, &at.view, stripe, &core.store.held(&stripe));
+            known.into_iter().for_each(|known| ledger.admit(&at, known, is_full));
+        }
+        self.work_agenda().await;
+        let counts =
+            self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
+        Passed { counts, view: at.view, versions, had_unheard, at: at.now }
+    }
+}

@@ -1,0 +1,121 @@
+//! Hands this node's excess shards to other nodes, some after each pass. [`crate::policy::excess`] decides how.
+//!
+//! The new holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and
+//! never calls itself a home ([`crate::service`]), so peers neither send shards back nor rely on it.
+
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use tokio::time::Instant;
+
+use super::Survey;
+use crate::policy::agenda::{BATCH, Cause};
+use crate::policy::census::{NodesByStripe, live_indices};
+use crate::policy::excess::Relief;
+use crate::policy::refusals;
+use crate::repair::{departure, notify, rebuild};
+
+/// How long shedding runs before it yields to the next pass. Counts older than ten minutes say little.
+const SHED_TIME: Duration = Duration::from_secs(240);
+
+/// Smallest batch, so that there is some choice of the least harmful move.
+const LOOKED_AT_LEAST: usize = 32;
+
+/// The progress of shedding.
+#[derive(Debug, Default)]
+pub(super) struct Shedding {
+    /// The last stripe that was looked at.
+    after: Option<StripeId>,
+    /// Whether any shard has moved in this lap over all stripes.
+    has_moved: bool,
+    /// Laps in a row that moved nothing, and the end of the pause after the last.
+    failures: u32,
+    retry: Option<Instant>,
+}
+
+impl Shedding {
+    /// Ends the pause, because a node has arrived or gained room.
+    pub(super) fn retry_now(&mut self) {
+        self.retry = None;
+    }
+
+    /// Whether no node takes the excess.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Ends a lap.
+    fn lap(&mut self, now: Instant, interval: Duration) {
+        self.failures = if self.has_moved { 0 } else { self.failures + 1 };
+        self.retry = (self.failures > 0).then(|| now + refusals::pause(interval, self.failures));
+        (self.after, self.has_moved) = (None, false);
+    }
+}
+
+impl Survey<'_> {
+    /// Hands on excess shards for up to [`SHED_TIME`].
+    pub(super) async fn shed(&mut self) {
+        let (core, began) = (self.core, Instant::now());
+        if core.excess() == 0 {
+            self.shedding = Shedding::default();
+            return;
+        }
+        let view = core.membership.view();
+        // Rebalance and repair come first.
+        let waits = core.leaving() || !view.majority() || !self.ledger.is_settled(&view);
+        if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
+            return;
+        }
+        while core.excess() > 0 && began.elapsed() < SHED_TIME {
+            let usage = core.store.usage();
+            let enough = core.excess() / (usage.live / usage.shards.max(1)).max(1);
+            let stripes = core.store.stripes(self.shedding.after, (2 * enough as usize).clamp(LOOKED_AT_LEAST, BATCH));
+            let Some(last) = stripes.last().copied() else {
+                self.shedding.lap(Instant::now(), core.config.survey_interval);
+                return;
+            };
+            let is_live = |stripe: &StripeId| live_indices(&core.store.held(stripe)).next().is_some();
+            let here: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
+            if !self.hand_on(&here, began).await {
+                return;
+            }
+            self.shedding.after = Some(last);
+        }
+    }
+
+    /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
+    async fn hand_on(&mut self, stripes: &[StripeId], began: Instant) -> bool {
+        let found = self.look(stripes, Cause::Verify).await;
+        let (core, view, at) = (self.core, &found.view, self.core.situation());
+        let mut reliefs: Vec<_> =
+            found.stripes.keys().flat_map(|stripe| found.placement(&at, stripe).reliefs()).collect();
+        reliefs.sort_unstable();
+        let (mut moved, mut goes_on) = (NodesByStripe::new(), true);
+        for (relief, stripe, index) in reliefs {
+            if core.excess() == 0 {
+                break;
+            }
+            if self.yield_to_repair().await || began.elapsed() >= SHED_TIME {
+                goes_on = false;
+                break;
+            }
+            let keeper = match relief {
+                Relief::Drop { keeper } => Some(keeper),
+                Relief::Pass { targets } | Relief::Move { targets } => {
+                    self.heeding(departure::offer(core, view, stripe, index, targets)).await
+                }
+            };
+            // A node that has just begun to leave would hand the shard back.
+            let stays = |node: &NodeId| core.membership.view().ring.contains(node);
+            if let Some(keeper) = keeper.filter(stays) {
+                moved.entry(stripe).or_default().insert(keeper);
+                if rebuild::hand_over(core, view, stripe, index, keeper).await {
+                    moved.entry(stripe).or_default().insert(view.me);
+                    (self.shedding.has_moved, self.shedding.failures) = (true, 0);
+                }
+            }
+        }
+        notify::moved(core, &mut self.ledger, &found, moved).await;
+        goes_on
+    }
+}

@@ -1,0 +1,150 @@
+//! Applies a vault's quota or share to one put.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use potluck_proto::cert::VaultCert;
+use potluck_proto::id::NodeId;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::wire::{self, Code};
+
+use crate::core::Core;
+use crate::policy::scores::Trust;
+use crate::repair::poll;
+use crate::store::ShardState;
+use crate::vaults::quota::{Account, is_stored, part_of};
+use crate::vaults::shares::Balance;
+
+/// Most nodes asked about a stripe.
+const ASKED: usize = 64;
+
+/// Timeout for all of them together. The shard's sender waits ten seconds.
+const ASK_TIME: Duration = Duration::from_secs(5);
+
+/// The grounds on which a put is admitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Room {
+    /// The quota has room for it.
+    Within,
+    /// It uses the reserve.
+    Reserve,
+    /// It is a repair, which no quota binds.
+    Repair,
+}
+
+fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
+    let view = core.membership.view();
+    let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
+    (quota > 0).then(|| Account {
+        part: part_of(quota, view.ring.share(&view.me), header.scheme),
+        owned: core.store.owned(&header.vault),
+        ground: core.quotas.ground(&header.vault),
+    })
+}
+
+/// The same for a vault with a share: what it had here, and this node's part of what its member had left.
+fn account_by_share(core: &Core, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
+    let view = core.membership.view();
+    let part = match allowed.checked_sub(taken) {
+        Some(left) => here.saturating_add(part_of(left, view.ring.share(&view.me), header.scheme)),
+        None => (here as f64 * allowed as f64 / taken as f64) as u64,
+    };
+    let ground = core.quotas.ground(&header.vault);
+    Account { part, owned: core.store.owned(&header.vault), ground }
+}
+
+/// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
+pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
+    let has_share = core.membership.view().table.has_share(&header.vault);
+    if has_share && by_node {
+        // Nobody could confirm the repair of a last copy, and being beyond a share is no fault.
+        return Ok(Room::Repair);
+    }
+    let balance = has_share.then(|| core.shares.balance(&header.vault)).flatten();
+    let by_share = balance.map(|balance| account_by_share(core, header, balance));
+    let Some(account) = by_share.or_else(|| account(core, header)) else { return Ok(Room::Within) };
+    let (vault, bytes) = (header.vault, u64::from(header.shard_len));
+    if account.is_within(bytes) {
+        if account.ground.is_some() {
+            core.quotas.set_ground(vault, None);
+        }
+        return Ok(Room::Within);
+    }
+    let held = core.store.held(&header.id());
+    if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
+        return Ok(Room::Within);
+    }
+    if by_node && core.quotas.recall(&header.id()) == Some(true) {
+        return Ok(Room::Repair);
+    }
+    let epoch = core.membership.view().table.charter(&vault).map_or(0, |charter| charter.epoch);
+    if account.takes(bytes, header.born > core.sweeps.number(&vault), epoch) {
+        core.quotas.set_ground(vault, Some(account.ground()));
+        return Ok(Room::Reserve);
+    }
+    Err(match balance {
+        None => wire::Error::new(Code::Quota, "the vault's quota is used up on this node"),
+        Some(balance) if balance.is_current() => {
+            wire::Error::new(Code::Quota, "the vault's member has used up its share")
+        }
+        Some(_) => wire::Error::new(Code::Overloaded, "this node is working out the vault's share"),
+    })
+}
+
+/// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
+pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
+    let ground = core.quotas.ground(&header.vault);
+    if let (Room::Repair, Some(ground)) = (room, ground) {
+        core.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
+    }
+}
+
+/// If a shard sent by `by` exceeds the quota, finds out whether its stripe was stored before, and caches that for
+/// [`check`]. It asks other nodes, since the sender's word does not count.
+pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
+    let stripe = header.id();
+    let needs_it = account(core, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
+    if !needs_it || core.quotas.recall(&stripe).is_some() {
+        return Ok(());
+    }
+    let k = header.scheme.k();
+    let found = tokio::time::timeout(ASK_TIME, async {
+        let _turn = core.quotas.asking.acquire().await.ok()?;
+        let view = core.membership.view();
+        let mut others: BTreeSet<usize> = core.store.held(&stripe).iter().map(|held| held.index).collect();
+        let walk: Vec<NodeId> = view.ring.walk_stripe(&stripe, header.scheme).iter().collect();
+        let leaving = view.others_up().filter(|node| !walk.contains(node));
+        let asked: Vec<NodeId> = walk
+            .iter()
+            .copied()
+            .filter(|node| view.is_up(node) && *node != view.me)
+            .chain(leaving)
+            .filter(|node| *node != by && core.scores.trust(node) != Trust::Excluded)
+            .take(ASKED)
+            .collect();
+        let mut answers = poll::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
+        while !is_stored(k, &others) {
+            let Some((_, _, answer)) = answers.next().await else { return Some(false) };
+            let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
+            // A condemned stripe needs no repair.
+            if !holding.condemned {
+                let indices = holding.live.iter().chain(&holding.trash).map(|index| *index as usize);
+                others.extend(indices.filter(|index| *index < header.scheme.n()));
+            }
+        }
+        Some(true)
+    });
+    match found.await {
+        Ok(Some(found)) => {
+            core.quotas.remember(stripe, found);
+            Ok(())
+        }
+        // Not a quota error, which would stop the sender from retrying.
+        _ => Err(wire::Error::new(
+            Code::Overloaded,
+            "the stripe's other holders did not answer in time: try again later",
+        )),
+    }
+}

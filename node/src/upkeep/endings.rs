@@ -1,0 +1,102 @@
+//! The loop that counts down ended vaults and moves their shards to the trash when the time is over.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{StripeId, VaultId};
+use tokio::sync::watch;
+
+use crate::core::Core;
+use crate::store::{StoreError, VaultTag};
+use crate::vaults::endings::{judge, stated};
+
+/// Time between two checks of the counts.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Stripes per batch.
+const BATCH: usize = 256;
+
+/// Cost of reading a stripe's header, in bytes of the background budget.
+const LOOK_BYTES: usize = 4096;
+
+/// Counts down, and trashes the shards of vaults whose time is up, until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let mut given = BTreeSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            looked = look(&core, &mut given) => if let Err(error) = looked {
+                tracing::error!(%error, "a vault's ending cannot be applied: will retry");
+            }
+        }
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+    }
+}
+
+/// Acts on the current counts. Vaults already `given` to the trash since the start need no new scan.
+async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
+    let (view, before, running_ms) = (core.membership.view(), core.endings.counts.lock().clone(), core.running_ms());
+    let (counts, over) = judge(stated(&view.table), &before, running_ms);
+    let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
+    let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();
+    core.sweeps.set_ended(over.clone());
+    given.retain(|vault| over.contains(vault));
+    if !back.is_empty() {
+        let wanted = back.clone();
+        let shards = go_over(core, &back, move |core, stripes| take_back(core, &wanted, stripes)).await?;
+        tracing::info!(vaults = back.len(), shards, "endings were cancelled: the vaults' remaining shards are revived");
+    }
+    // Saved after the revival, so that a node which is stopped midway resumes it.
+    core.blocking(move |core| core.endings.set(counts)).await??;
+    // A node that reaches no more than half of the ring moves nothing.
+    if !over.is_subset(given) && view.majority() {
+        let ended = over.clone();
+        let shards =
+            go_over(core, &over, move |core, stripes| core.sweeps.give_up(&ended, stripes, running_ms)).await?;
+        tracing::info!(vaults = over.len(), shards, "moved the shards of ended vaults to the trash");
+        *given = over;
+    }
+    Ok(())
+}
+
+/// Revives these vaults' shards, except those that their own sweeps condemn. Blocks on the disk.
+fn take_back(core: &Core, vaults: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
+    let mut taken = 0;
+    for stripe in stripes {
+        match core.store.header(stripe) {
+            Ok(header) if vaults.contains(&header.vault) => core.sweeps.hold(stripe, 0)?,
+            // A stripe with a damaged header is left to repair.
+            Err(error) if !error.lost() => return Err(error),
+            _ => continue,
+        }
+        taken += 1;
+    }
+    Ok(taken)
+}
+
+/// Runs `act` on all local stripes of these vaults, within the background budget, and sums the results.
+async fn go_over(
+    core: &Arc<Core>,
+    vaults: &BTreeSet<VaultId>,
+    act: impl Fn(&Core, &[StripeId]) -> Result<u64, StoreError> + Clone + Send + 'static,
+) -> Result<u64, StoreError> {
+    let mut tags: Vec<VaultTag> = vaults.iter().map(VaultTag::from).collect();
+    // Shards stored by an older version have no tag. Only their header names the vault.
+    tags.push(VaultTag::default());
+    let (mut after, mut done) = (None, 0);
+    loop {
+        let mut stripes = core.store.stripes(after, BATCH);
+        let Some(last) = stripes.last() else { return Ok(done) };
+        after = Some(*last);
+        stripes.retain(|stripe| core.store.held(stripe).first().is_some_and(|held| tags.contains(&held.vault)));
+        core.pace(stripes.len() * LOOK_BYTES).await;
+        let act = act.clone();
+        done += core.blocking(move |core| act(core, &stripes)).await??;
+    }
+}

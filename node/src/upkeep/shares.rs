@@ -1,0 +1,64 @@
+//! Reads the other nodes' books while devices store here. No put waits for that, and an idle cluster sends nothing.
+
+mod books;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use potluck_proto::id::{ID_LEN, NodeId, VaultId};
+use potluck_proto::shares::{BOOKS_READ, Shares};
+use potluck_proto::wire::{self, Books, reply, request};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::core::Core;
+use crate::membership::View;
+use crate::vaults::shares::{Balance, PAUSE};
+
+/// The time that a node has to answer.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let rounds = async {
+        loop {
+            core.shares.wanted.notified().await;
+            let balances = round(&core, &core.membership.view()).await;
+            *core.shares.balances.lock() = balances;
+            sleep(PAUSE).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = rounds => {}
+    }
+}
+
+async fn round(core: &Core, view: &View) -> BTreeMap<VaultId, Balance> {
+    let (at, own) = (Instant::now(), core.books().map(|books| (view.me, books)));
+    let here: BTreeMap<_, _> =
+        view.table.vaults().map(|cert| (cert.vault(), core.store.owned(&cert.vault()))).collect();
+    // Each node asks those that follow it, which spreads the load.
+    let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
+    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| ask(core, view, node))).await;
+    let books = own.iter().chain(answers.iter().flatten()).map(|(node, books)| (*node, books));
+    let mut balances = BTreeMap::new();
+    for account in Shares::of(&view.table, &core.shares.disks(view), books).accounts() {
+        let Some(allowed) = account.allowed_bytes else { continue };
+        for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
+            balances.insert(*vault, Balance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });
+        }
+    }
+    balances
+}
+
+async fn ask(core: &Core, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
+    let call = request::Kind::VaultUse(wire::VaultUse { vault: vec![0; ID_LEN].into() });
+    match core.endpoint.call(&view.peer(&node)?, call, Vec::new(), DEADLINE).await {
+        Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.books?)),
+        _ => None,
+    }
+}

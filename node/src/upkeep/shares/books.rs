@@ -1,0 +1,65 @@
+//! What each vault takes on this node, and what each member's machines are worth as this node has seen them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+
+use potluck_proto::member::FILL_PARTS;
+use potluck_proto::shares::member_mark;
+use potluck_proto::verdict::{VAULTS_LIMIT, long_mark};
+use potluck_proto::wire::Books;
+use potluck_proto::wire::books::{Earned, Taken};
+
+use crate::core::Core;
+use crate::membership::View;
+use crate::vaults::shares::history::Sample;
+
+/// A peer that should hold a shard of so many of this node's stripes is bound to be audited within a month.
+const AUDITED_FROM: f64 = 50.0;
+
+impl Core {
+    /// This node's books; none while shares are off.
+    pub(crate) fn books(&self) -> Option<Books> {
+        let Sample { taken, mut earned } = self.sample(&self.membership.view())?;
+        let history = self.shares.history.lock();
+        history.raise(&mut earned);
+        let taken = taken.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
+        let earned = earned.into_iter().map(|(member, bytes)| Earned { member, bytes });
+        Some(Books { taken: largest(taken.collect(), |it| it.bytes), earned: largest(earned.collect(), |it| it.bytes) })
+    }
+
+    /// Adds to the history if a day has passed. Blocks on the disk.
+    pub(crate) fn keep_books(&self) -> io::Result<()> {
+        let (before, now_ms) = (self.shares.history.lock().clone(), (self.clock)());
+        if before.is_due(now_ms)
+            && let Some(sample) = self.sample(&self.membership.view())
+        {
+            let next = before.next(sample, now_ms);
+            next.write(&self.identity.folder)?;
+            *self.shares.history.lock() = next;
+        }
+        Ok(())
+    }
+
+    fn sample(&self, view: &View) -> Option<Sample> {
+        let disks = view.table.has_shares().then(|| self.shares.disks(view))?;
+        let stripes_a_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
+        let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
+        for record in view.table.members() {
+            let usable = disks.usable(&record.node());
+            let merit = self.scores.merit(&record.node(), usable as f64 * stripes_a_byte >= AUDITED_FROM);
+            // A machine that takes nothing more gives what it holds, whatever it offers.
+            let real = if record.full { record.used().saturating_add(record.weight() / FILL_PARTS) } else { usable };
+            let sum = earned.entry(member_mark(record.cert.zone())).or_default();
+            *sum = sum.saturating_add((usable.min(real) as f64 * merit) as u64);
+        }
+        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.store.owned(&cert.vault())));
+        Some(Sample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
+    }
+}
+
+fn largest<T>(mut entries: Vec<T>, bytes: fn(&T) -> u64) -> Vec<T> {
+    entries.sort_by_key(|entry| Reverse(bytes(entry)));
+    entries.truncate(VAULTS_LIMIT);
+    entries
+}

@@ -1,0 +1,166 @@
+//! Tells when a watched vault has written nothing for days, since a dead machine sends no notice of its own.
+//!
+//! Only the operator's file names vaults and addresses: no call can add one. Layout: FORMAT.md, "Watches".
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::durable;
+use potluck_proto::head::SignedHead;
+use potluck_proto::human::Span;
+use potluck_proto::id::VaultId;
+use potluck_proto::notice::{Channel, Notice, Targets};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::history;
+use crate::core::Core;
+
+/// The operator's wishes, and what the node has seen and told. Both are by the vault's id.
+pub(crate) const WATCHES: &str = "watches.json";
+const SEEN: &str = "watches.seen";
+
+/// How often the wishes are read, and the longest time between two looks at a vault.
+const TICK: Duration = Duration::from_secs(10);
+const LOOK_MS: u64 = 3_600_000;
+const REMINDER_MS: u64 = 7 * 86_400_000;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Watch {
+    pub(crate) after_ms: u64,
+    pub(crate) notify: Targets,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Seen {
+    /// The newest commit of each writer. Neither a device's clock nor a replica that lags can fake progress here.
+    counters: BTreeMap<u64, u64>,
+    /// When one of them last grew, by this node's clock.
+    changed_ms: u64,
+    /// When each channel was told of the silence.
+    told_ms: BTreeMap<Channel, u64>,
+}
+
+impl Seen {
+    /// Takes a look in. Returns whether all is well, and the channels that have to hear that.
+    fn judge(&mut self, counters: BTreeMap<u64, u64>, watch: &Watch, now_ms: u64) -> (bool, Vec<Channel>) {
+        let has_written = counters.iter().any(|(writer, count)| self.counters.get(writer) < Some(count));
+        if has_written || !(1..=now_ms).contains(&self.changed_ms) {
+            (self.counters, self.changed_ms) = (counters, now_ms);
+        }
+        let is_good = now_ms - self.changed_ms < watch.after_ms;
+        let is_due = |channel: &Channel| match self.told_ms.get(channel) {
+            Some(ms) => is_good || now_ms.abs_diff(*ms) >= REMINDER_MS,
+            None => !is_good || (has_written && *channel == Channel::Ping),
+        };
+        (is_good, watch.notify.channels().into_iter().filter(is_due).collect())
+    }
+}
+
+/// One of the two files. A missing one is empty.
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<BTreeMap<String, T>> {
+    durable::read(path)?.map_or(Ok(BTreeMap::new()), |bytes| Ok(serde_json::from_slice(&bytes)?))
+}
+
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = follow(&core) => {}
+    }
+}
+
+async fn follow(core: &Arc<Core>) {
+    let (folder, mut looked_ms) = (&core.identity.folder, 0_u64);
+    let mut all: BTreeMap<String, Seen> = read(&folder.join(SEEN)).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the silence of watched vaults is counted anew");
+        BTreeMap::new()
+    });
+    loop {
+        tokio::time::sleep(TICK).await;
+        let (watches, now_ms) = (read::<Watch>(&folder.join(WATCHES)), (core.clock)());
+        let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(LOOK_MS, u64::min);
+        if now_ms.abs_diff(looked_ms) < interval {
+            continue;
+        }
+        looked_ms = now_ms;
+        let Ok(watches) = watches.inspect_err(|error| tracing::error!(%error, "{WATCHES} cannot be read")) else {
+            continue;
+        };
+        let before = all.clone();
+        all.retain(|vault, _| watches.contains_key(vault));
+        for cert in core.membership.view().table.vaults() {
+            if let Some((id, watch)) = watches.get_key_value(&cert.vault().to_string()) {
+                look(core, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
+            }
+        }
+        if all != before {
+            let (path, bytes) = (folder.join(SEEN), serde_json::to_vec(&all));
+            if let Err(error) = core.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
+                tracing::warn!(%error, "{SEEN} cannot be written");
+            }
+        }
+    }
+}
+
+async fn look(core: &Core, vault: VaultId, watch: &Watch, seen: &mut Seen) {
+    let view = core.membership.view();
+    let (list, answers) = (view.head_list(&vault), history::ask_replicas(core, &view, vault).await);
+    let could_miss_one = list.members().count() - answers.len() >= list.quorum();
+    let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
+    let mut counters = BTreeMap::<u64, u64>::new();
+    for head in heads.into_iter().filter_map(|head| SignedHead::decode(head).ok()).filter(|it| it.vault() == vault) {
+        head.vector
+            .entries()
+            .for_each(|(writer, count)| _ = counters.insert(writer, count.max(*counters.get(&writer).unwrap_or(&0))));
+    }
+    // The absent replicas alone could have taken a commit.
+    if could_miss_one {
+        return;
+    }
+    let now_ms = (core.clock)();
+    let (is_good, channels) = seen.judge(counters, watch, now_ms);
+    let whose = view.table.owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
+    let (cause, title, text) = match is_good {
+        true => ("well", "run again", "The vault has stored something new.".into()),
+        false => {
+            let time = Span(Duration::from_millis(watch.after_ms));
+            let advice = "Its machine may be off or broken. Run 'potluck status' there.";
+            ("silent", "have stopped", format!("The vault has stored nothing for more than {time}. {advice}"))
+        }
+    };
+    let notice =
+        Notice { cause: cause.into(), title: format!("Potluck: the backups of {whose} {title}"), text, is_good };
+    for channel in channels {
+        match potluck_notify::send(&watch.notify, channel, &notice).await {
+            Ok(()) if is_good => _ = seen.told_ms.remove(&channel),
+            Ok(()) => _ = seen.told_ms.insert(channel, now_ms),
+            Err(error) => tracing::warn!(%error, "a notice cannot be sent now"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silence_is_told_once_a_week_and_an_older_answer_does_not_end_it() {
+        let (mut watch, mut seen) = (Watch { after_ms: 72 * LOOK_MS, notify: Targets::default() }, Seen::default());
+        watch.notify.webhook = "set".into();
+        let mut told = Vec::new();
+        for hour in 1..400 {
+            let count = if hour >= 300 { hour } else { 5 + hour % 2 };
+            let (is_good, channels) = seen.judge([(1, count)].into(), &watch, hour * LOOK_MS);
+            for channel in channels {
+                seen.told_ms = BTreeMap::from_iter((!is_good).then_some((channel, hour * LOOK_MS)));
+                told.push((hour, is_good));
+            }
+        }
+        assert_eq!(told, [(73, false), (241, false), (300, true)]);
+    }
+}

@@ -1,0 +1,257 @@
+//! The loop that learns of new sweeps from the head replicas and moves what they condemn to the trash.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::cert::Rights;
+use potluck_proto::codec::Codec;
+use potluck_proto::head::SignedHead;
+use potluck_proto::id::{Digest, NodeId, StripeId, VaultId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sweep::Sweep;
+use potluck_proto::wire::{self, Code, reply, request};
+use rand::RngExt;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::history;
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::Loop;
+use crate::store::{Check, ShardKey, StoreError};
+use crate::vaults::sweeps::agreed_on;
+use crate::vaults::sweeps::claims::{Answer, is_ahead};
+use crate::vaults::sweeps::followed::ripe_by;
+
+/// Delay after a start before checking for missed sweeps.
+const START: Duration = Duration::from_secs(10);
+
+/// Time between two checks for unannounced sweeps.
+const INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Time until the next check if work is left.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// Stripes per batch, and while clients are served. Each may take three seeks.
+const BATCH: usize = 256;
+const BESIDE_CLIENTS: usize = 16;
+
+/// Nodes asked at once.
+const AT_ONCE: usize = 16;
+
+/// Timeout for a call, not counting the transfer of a list.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Cost of reading a stripe's header, in bytes of the background budget.
+const LOOK_BYTES: usize = 4096;
+
+/// Looks for newer sweeps and carries them out, until `stop` is set.
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    core.metrics.loop_started(Loop::Sweep, core.uptime());
+    let (mut rng, mut backoff) = (core.rng(), RETRY);
+    let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
+    if let Err(error) = recall(&core).await {
+        tracing::error!(%error, "cannot determine which trashed shards are condemned");
+    }
+    loop {
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = tokio::time::sleep_until(next) => {}
+            () = core.sweeps.wake.notified() => {}
+        }
+        let began = Instant::now();
+        let view = core.membership.view();
+        let told = core.sweeps.take_told();
+        let everything = began >= next;
+        let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
+        let (mut left, mut is_unknown) = (false, false);
+        for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
+            let found = look(&core, &view, vault).await;
+            // Retry if an announced sweep cannot be confirmed.
+            left |= found.is_none() && told.contains(&vault);
+            is_unknown |= found.is_none();
+        }
+        let undone = |core: &Core| !core.sweeps.following(true).is_empty();
+        if undone(&core) && view.majority() {
+            tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => return,
+                carried_out = carry_out(&core) => if let Err(error) = carried_out {
+                    tracing::error!(%error, "a sweep cannot be carried out");
+                }
+            }
+        }
+        let pause = match () {
+            () if left || undone(&core) => RETRY,
+            // A node that starts before its peers would count pruned stripes as at risk until its next check.
+            () if is_unknown => backoff,
+            () => INTERVAL,
+        };
+        if everything {
+            backoff = if is_unknown { INTERVAL.min(2 * backoff) } else { RETRY };
+        }
+        if everything || left || undone(&core) {
+            next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
+        }
+        core.metrics.loop_ran(Loop::Sweep, began.elapsed(), core.uptime());
+    }
+}
+
+/// Works out which trashed stripes are condemned, since a restart forgets that.
+async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
+    let mut after = None;
+    let (vaults, running_ms) =
+        (Arc::new(BTreeSet::from_iter(core.sweeps.following(false).into_keys())), core.running_ms());
+    while !vaults.is_empty() {
+        let vaults = Arc::clone(&vaults);
+        let sorted = core.blocking(move |core| {
+            let trashed = core.store.trashed_by(u64::MAX, after, BATCH);
+            let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
+            core.sweeps.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
+            Ok::<_, StoreError>(trashed.last().copied())
+        });
+        after = sorted.await??;
+        if after.is_none() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Applies the pending sweeps to all local stripes.
+async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
+    let following = core.sweeps.following(true);
+    let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
+    let (mut after, mut gone, mut waiting) = (None, 0, BTreeMap::new());
+    loop {
+        let stripes = core.store.stripes(after, if core.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
+        let Some(last) = stripes.last() else { break };
+        after = Some(*last);
+        let (vaults, running_ms) = (vaults.clone(), core.running_ms());
+        let sorted = core.blocking(move |core| core.sweeps.sort_out(&vaults, &stripes, running_ms)).await??;
+        core.pace(sorted.read as usize * LOOK_BYTES).await;
+        core.yield_disk(sorted.read + 2 * sorted.gone).await;
+        core.metrics.swept_shards.inc_by(sorted.gone);
+        gone += sorted.gone;
+        sorted.waiting.into_iter().for_each(|(vault, bytes)| *waiting.entry(vault).or_default() += bytes);
+    }
+    tracing::info!(shards = gone, "moved condemned shards to the trash");
+    for (vault, version) in following {
+        if core.sweeps.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
+            core.blocking(move |core| core.sweeps.write(vault)).await??;
+        }
+    }
+    Ok(())
+}
+
+/// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
+pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
+    let (number, list, ripe) = agreed(core, view, vault).await?;
+    if !core.sweeps.is_news(&vault, (number, list)) {
+        core.sweeps.ripen(vault, ripe);
+        return Some(());
+    }
+    let (header, data) = read_stripe(core, view, list).await?;
+    let may =
+        header.vault == vault && header.device.rights().contains(Rights::SWEEP) && !view.table.revoked(&header.device);
+    match Sweep::decode(&data) {
+        Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, ripe),
+        Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
+        Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
+    }
+    Some(())
+}
+
+/// The sweep that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
+/// newest ripe sweep. `None` if no settled quorum agrees.
+async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
+    let list = view.head_list(&vault);
+    let answers = history::ask_replicas(core, view, vault).await;
+    let ripe = ripe_by(answers.iter().map(|answer| answer.ripe), list.quorum());
+    let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
+        let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
+        let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
+        let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());
+        let newest = owners.iter().map(|head| head.sweep).max().unwrap_or(0);
+        // A guest's head counts only if it has yet to learn of the newest sweep.
+        let late = guests.iter().filter(|head| head.sweep < newest);
+        owners.iter().chain(late).map(|head| (head.sweep, head.sweep_hash)).collect()
+    });
+    agreed_on(named, list.quorum()).map(|(number, list)| (number, list, ripe))
+}
+
+/// Reads a whole stripe from its holders, verified against its id.
+async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
+    let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
+    let holders = walk.into_iter().filter(|node| view.is_up(node));
+    let answers = stream::iter(holders).map(|node| one_shard(core, view, node, stripe)).buffer_unordered(AT_ONCE);
+    let mut answers = std::pin::pin!(answers);
+    let mut shards: BTreeMap<usize, Bytes> = BTreeMap::new();
+    while let Some(answer) = answers.next().await {
+        let Some((header, index, shard)) = answer else { continue };
+        shards.insert(index, shard);
+        if shards.len() < header.scheme.k() {
+            continue;
+        }
+        let len = header.data_len as usize;
+        let data = core.executor.run(move || {
+            let present: Vec<(usize, &[u8])> = shards.iter().map(|(index, shard)| (*index, &shard[..])).collect();
+            let wanted: Vec<usize> = (0..header.scheme.k()).collect();
+            let mut data = Codec::new(header.scheme).rebuild(&present, &wanted).ok()?.concat();
+            data.truncate(len);
+            Some((header, data))
+        });
+        return data.await.ok()?;
+    }
+    None
+}
+
+/// Fetches and verifies any shard of a stripe from one node.
+async fn one_shard(
+    core: &Arc<Core>,
+    view: &View,
+    node: NodeId,
+    stripe: StripeId,
+) -> Option<(SignedHeader, usize, Bytes)> {
+    let (header, index, shard) = if node == view.me {
+        let read = core.blocking(move |core| {
+            let index = core.store.held(&stripe).first()?.index;
+            let read = core.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+            Some((read.header, index, read.data))
+        });
+        read.await.ok()??
+    } else {
+        let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+        let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
+        let (reply, shard) = core.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
+        let reply::Kind::GetShard(reply) = reply else { return None };
+        (reply.header, reply.index as usize, shard)
+    };
+    let header = SignedHeader::decode(header).ok().filter(|header| header.id() == stripe)?;
+    let sound = header.shards.get(index).is_some_and(|hash| Digest::of(&shard) == *hash);
+    sound.then_some((header, index, shard))
+}
+
+/// Fails if a device names a sweep that its vault has not reached, according to a settled quorum of head replicas. They
+/// are asked only if the number is well ahead of the followed sweep.
+pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
+    if !is_ahead(number, core.sweeps.number(&vault)) {
+        return Ok(());
+    }
+    let Some(answer) = core.sweeps.claims.about(vault, Instant::now()) else { return Ok(()) };
+    let mut answer = answer.lock().await;
+    if !answer.is_fresh(Instant::now()) {
+        let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, ..)| number);
+        *answer = Answer { at: Some(Instant::now()), newest };
+        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.sweeps.tell(vault, newest));
+    }
+    if !answer.refuses(number) {
+        return Ok(());
+    }
+    tracing::warn!(vault = %vault.short(), number, "a device names a sweep that its vault has not reached");
+    Err(wire::Error::new(Code::BadRequest, "the vault has not been pruned as often as this device says"))
+}
