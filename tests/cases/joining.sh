@@ -603,6 +603,16 @@ case_the_node_becomes_a_service_and_so_does_the_agent() {
 # ann_tells CODE PATTERN: once the nodes have counted, that is her status.
 ann_tells() { eventually eval "ends $1 as ann potluck status && says '$2'"; }
 
+case_status_says_whose_data_is_weak() {
+    founds ann
+    joins cat 4814
+    joins bob 4812
+    # Her first backup was made while her machine was the only one.
+    eventually eval "ends 8 as bob potluck status && says 'It belongs to ann\.' && says 'Your own vault is not affected'"
+    ann_tells 8 'It belongs to ann\.'
+    never_says 'not affected'
+}
+
 case_an_undeleted_vault_has_its_last_night_as_the_latest() {
     founds ann
     as ann potluck backup ann/Photos

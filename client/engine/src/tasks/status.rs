@@ -189,10 +189,22 @@ impl Status {
             Some(verdict) if verdict.answer == Answer::Yes && is_unread => {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
-            Some(verdict) => return verdict.clone(),
+            Some(verdict) => return self.for_this_member(verdict.clone()),
         };
         let text = format!("Not known: {why}.");
         Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
+    }
+
+    /// Adds what the nodes' verdict means for this vault and this machine.
+    fn for_this_member(&self, mut verdict: Verdict) -> Verdict {
+        let Some(reports) = &self.reports else { return verdict };
+        let is_read = self.backups.is_some() && !self.rolled_back;
+        if matches!(verdict.answer, Answer::No | Answer::Careful) && is_read && reports.is_own_safe {
+            verdict.text += " Your own vault is not affected.";
+        }
+        let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
+        verdict.advice.take_if(|_| is_only_own_away && verdict.answer == Answer::Unknown);
+        verdict
     }
 
     /// How a command should end. `failure` is the code of the error, if asking has failed.
