@@ -3,6 +3,8 @@
 //! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
 //! code, so it rebuilds an equal table.
 
+mod shards;
+
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use self::shards::{Shard, Shards};
 use super::changes::{Change, Changes};
 use super::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
 use super::pages::{Pages, Row};
@@ -89,36 +92,9 @@ impl Entry {
     }
 }
 
-/// The packed form of an [`Entry`] and its key. There may be millions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Shard {
-    stripe: StripeId,
-    vault: VaultTag,
-    generation: u64,
-    /// Sweeps are numbered from 1, so 32 bits are enough.
-    touched: u32,
-    segment: u32,
-    offset: u32,
-    /// Segment and offset of the state record; segment 0 if there is none.
-    said: (u32, u32),
-    len: u32,
-    header_len: u32,
-    index: u8,
-    scheme: (u8, u8),
-    flags: u8,
-}
-
 const COMPLETE: u8 = 1;
 const TRASHED: u8 = 2;
 const UNREADABLE: u8 = 4;
-
-impl Row for Shard {
-    type Key = ShardKey;
-
-    fn key(&self) -> ShardKey {
-        ShardKey { stripe: self.stripe, index: self.index.into() }
-    }
-}
 
 impl Shard {
     fn pack(key: ShardKey, entry: &Entry) -> Self {
@@ -251,7 +227,7 @@ impl SegmentFacts {
 /// The current state of the whole log.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Table {
-    shards: Pages<Shard>,
+    shards: Shards,
     /// When each trashed shard was trashed, in milliseconds of running time.
     trash: BTreeMap<ShardKey, u64>,
     /// The trash time in milliseconds, for records that store only an expiry.
@@ -480,7 +456,7 @@ impl Table {
         self.unpack(self.shards.get(key)?)
     }
 
-    fn unpack(&self, shard: &Shard) -> Option<Entry> {
+    fn unpack(&self, shard: Shard) -> Option<Entry> {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
 
@@ -542,7 +518,7 @@ impl Table {
         if self.usage.damaged == 0 {
             return Vec::new();
         }
-        self.shards.iter().filter(|shard| !shard.is_readable()).map(Row::key).collect()
+        self.shards.iter().filter(|shard| !shard.is_readable()).map(|shard| shard.key()).collect()
     }
 
     /// The readable shards of a stripe, ordered by index.
@@ -586,7 +562,8 @@ impl Table {
 
     /// The stripes whose records are too old to name their vault.
     pub(crate) fn untagged(&self) -> Vec<StripeId> {
-        self.shards.iter().filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
+        let all = self.shards.has_had(VaultTag::default()).then(|| self.shards.iter()).into_iter().flatten();
+        all.filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
     }
 
     /// Up to `limit` shards after `after` that went to the trash at `since_ms` or before.
@@ -594,7 +571,7 @@ impl Table {
     pub fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let trash = self.trash.range((from, Bound::Unbounded)).filter(|(_, since)| **since <= since_ms);
-        let readable = |key: &ShardKey| self.shards.get(key).is_some_and(Shard::is_readable);
+        let readable = |key: &ShardKey| self.shards.get(key).is_some_and(|shard| shard.is_readable());
         trash.map(|(key, _)| *key).filter(readable).take(limit).collect()
     }
 
@@ -657,8 +634,8 @@ impl Table {
     #[must_use]
     pub fn names_in(&self, segment: u64) -> Vec<(Kind, [u8; 32], usize)> {
         let here = |place: &Place| place.segment == segment;
-        let here_too = |shard: &&Shard| u64::from(shard.segment) == segment || u64::from(shard.said.0) == segment;
-        let shards = self.shards.iter().filter(here_too).map(Row::key);
+        let here_too = |shard: &Shard| u64::from(shard.segment) == segment || u64::from(shard.said.0) == segment;
+        let shards = self.shards.iter().filter(here_too).map(|shard| shard.key());
         let tombs = self.tombs.keys().copied().filter(|key| self.needed_tomb(key, segment).is_some());
         let facts = self.facts.iter().filter(|(_, fact)| here(&fact.place));
         let shards = shards.chain(tombs).map(|key| (Kind::Shard, key.stripe.0, key.index));

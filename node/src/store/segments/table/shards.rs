@@ -1,0 +1,177 @@
+//! The table's shards in order, in 64 bytes each. There may be millions.
+//!
+//! What many shards have in common, such as their vault and scheme, is kept only once.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use potluck_proto::id::{ID_LEN, StripeId};
+
+use crate::store::segments::pages::{self, Pages};
+use crate::store::{ShardKey, VaultTag};
+
+/// A shard's current record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Shard {
+    pub stripe: StripeId,
+    pub vault: VaultTag,
+    pub generation: u64,
+    /// Sweeps are numbered from 1, so 32 bits are enough.
+    pub touched: u32,
+    pub segment: u32,
+    pub offset: u32,
+    /// Segment and offset of the state record; segment 0 if there is none.
+    pub said: (u32, u32),
+    pub len: u32,
+    pub header_len: u32,
+    pub index: u8,
+    pub scheme: (u8, u8),
+    pub flags: u8,
+}
+
+/// A stripe's id as big-endian words, and an index. It sorts as a [`ShardKey`] does, and compares faster.
+type Key = (u64, u64, u64, u64, usize);
+
+#[derive(Clone, Copy)]
+struct Row {
+    id: [u64; 4],
+    generation: u64,
+    segment: u32,
+    offset: u32,
+    said: (u32, u32),
+    /// The lower three bytes of its length.
+    len: [u8; 3],
+    index: u8,
+    /// Its place in [`Shards::kinds`].
+    kind: u32,
+}
+
+const _: () = assert!(size_of::<Row>() == 64);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    vault: u64,
+    touched: u32,
+    header_len: u32,
+    scheme: (u8, u8),
+    flags: u8,
+    /// The highest byte of the length.
+    len: u8,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Shards {
+    rows: Pages<Row>,
+    kinds: Vec<Kind>,
+    places: BTreeMap<Kind, u32>,
+}
+
+impl pages::Row for Row {
+    type Key = Key;
+
+    fn key(&self) -> Key {
+        (self.id[0], self.id[1], self.id[2], self.id[3], self.index.into())
+    }
+}
+
+fn words(StripeId(id): &StripeId) -> [u64; 4] {
+    let (words, _) = id.as_chunks();
+    [0, 1, 2, 3].map(|at| u64::from_be_bytes(words[at]))
+}
+
+fn key(key: ShardKey) -> Key {
+    let [first, second, third, fourth] = words(&key.stripe);
+    (first, second, third, fourth, key.index)
+}
+
+impl Shard {
+    pub(super) fn key(&self) -> ShardKey {
+        ShardKey { stripe: self.stripe, index: self.index.into() }
+    }
+}
+
+impl Shards {
+    pub(super) fn get(&self, shard: &ShardKey) -> Option<Shard> {
+        self.rows.get(&key(*shard)).map(|row| self.expand(row))
+    }
+
+    /// Returns the shard that it replaces.
+    pub(super) fn insert(&mut self, shard: Shard) -> Option<Shard> {
+        let Shard { generation, touched, segment, offset, said, header_len, index, scheme, flags, .. } = shard;
+        let [high, len @ ..] = shard.len.to_be_bytes();
+        let kind = Kind { vault: u64::from_le_bytes(shard.vault.0), touched, header_len, scheme, flags, len: high };
+        let kind = *self.places.entry(kind).or_insert_with(|| {
+            self.kinds.push(kind);
+            self.kinds.len() as u32 - 1
+        });
+        let before =
+            self.rows.insert(Row { id: words(&shard.stripe), generation, segment, offset, said, len, index, kind });
+        before.map(|row| self.expand(&row))
+    }
+
+    pub(super) fn remove(&mut self, shard: &ShardKey) -> Option<Shard> {
+        self.rows.remove(&key(*shard)).map(|row| self.expand(&row))
+    }
+
+    pub(super) fn from(&self, from: Bound<ShardKey>) -> impl Iterator<Item = Shard> {
+        self.rows.from(from.map(key)).map(|row| self.expand(row))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Shard> {
+        self.rows.iter().map(|row| self.expand(row))
+    }
+
+    /// Whether some shard has had this vault.
+    pub(super) fn has_had(&self, vault: VaultTag) -> bool {
+        self.kinds.iter().any(|kind| kind.vault == u64::from_le_bytes(vault.0))
+    }
+
+    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, kind }: &Row) -> Shard {
+        let Kind { vault, touched, header_len, scheme, flags, len: high } = self.kinds[kind as usize];
+        let (mut stripe, vault) = (StripeId([0; ID_LEN]), VaultTag(vault.to_le_bytes()));
+        stripe.0.copy_from_slice(id.map(u64::to_be_bytes).as_flattened());
+        let len = u32::from_be_bytes([high, len[0], len[1], len[2]]);
+        Shard { stripe, vault, generation, touched, segment, offset, said, len, header_len, index, scheme, flags }
+    }
+}
+
+impl PartialEq for Shards {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for Shards {}
+
+impl std::fmt::Debug for Shards {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_list().entries(self.iter()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::{any, prop_assert_eq, proptest};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn shards_come_back_as_they_were_and_in_the_order_of_their_keys(
+            all in vec((0..32_usize, any::<u8>(), 0..3_u8, any::<[u32; 3]>()), 0..400),
+        ) {
+            let (mut shards, mut model) = (Shards::default(), BTreeMap::new());
+            for (at, byte, index, [len, touched, offset]) in all {
+                let (mut stripe, vault) = (StripeId([7; ID_LEN]), VaultTag([index; 8]));
+                stripe.0[at] = byte;
+                let (generation, segment, said, header_len) = (u64::from(len) << 9, offset / 3, (touched, len), len / 5);
+                let (scheme, flags) = ((byte, index), byte % 8);
+                let shard =
+                    Shard { stripe, vault, generation, touched, segment, offset, said, len, header_len, index, scheme, flags };
+                prop_assert_eq!(shards.insert(shard), model.insert(shard.key(), shard));
+            }
+            prop_assert_eq!(Vec::from_iter(shards.iter()), Vec::from_iter(model.into_values()));
+        }
+    }
+}
