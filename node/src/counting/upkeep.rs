@@ -13,6 +13,7 @@ use crate::core::Core;
 use crate::inventory::Enrolled;
 use crate::inventory::holdings::Shards;
 use crate::inventory::stripes::Need;
+use crate::os::memory;
 use crate::shift;
 use crate::store::{Held, VaultTag};
 
@@ -29,7 +30,7 @@ pub(super) async fn run(core: &Arc<Core>) {
     let inventory = &core.inventory;
     let untagged = core.blocking(find_untagged).await.unwrap_or_default();
     let _ = inventory.own.untagged.set(untagged);
-    if let Err(error) = core.blocking(|core| core.inventory.load()).await {
+    if let Err(error) = core.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
     [&inventory.following_due, &inventory.sharing_due].into_iter().for_each(|due| due.notify_one());
@@ -58,6 +59,12 @@ pub(super) async fn run(core: &Arc<Core>) {
             () = sleep(INTERVAL) => {}
         }
     }
+}
+
+/// Blocks on the disk.
+fn load(core: &Core) {
+    core.inventory.load();
+    memory::give_back();
 }
 
 /// Reads the vaults of the stripes whose records name none. Blocks on the disk.
