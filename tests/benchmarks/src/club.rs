@@ -3,6 +3,8 @@
 //! The stores have the true numbers of stripes, but tiny shards. All nodes share this machine's cores, so the times are
 //! upper bounds.
 
+pub(super) mod lines;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -157,7 +159,7 @@ fn large_node(stripes: u64) -> Result<Vec<Figure>> {
     figures.push(plain("a pass after a peer has gone: processor time", pass.as_secs_f64(), "s"));
     figures.push(bounded("idle, with its passes: processor", 100.0 * share, "% of a core", 1.0));
 
-    cluster.node(["lost", &ids[4], "--yes"], Some(cluster.data(0)), &Settings::default())?.ok()?;
+    cluster.node(["lost", &ids[4]], Some(cluster.data(0)), &Settings::default())?.ok()?;
     let repaired = |cluster: &Processes| metric(cluster, 0, "potluck_repaired_shards_total");
     cluster.until("repair runs", PATIENCE, |it| Ok(repaired(it)? > 0.0))?;
     std::thread::sleep(WATCHED);

@@ -48,6 +48,7 @@ const BENCHES: &[Bench] = &[
     ("family", family::run),
     ("start", start::run),
     ("club", club::run),
+    ("lines", club::lines::run),
     ("members", members::run),
     ("transport", transport::run),
     ("epochs", epochs::run),
