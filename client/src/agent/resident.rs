@@ -44,9 +44,14 @@ const LOOK_REST_MS: u64 = 12 * 3_600_000;
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
     let (folder, mut keepers) = (AgentFolder::of(&home), BTreeMap::<String, Keeper>::new());
     let page = Page::serve(home.clone(), program.into()).await?;
+    // It must listen before a command can find it.
+    let mut stop = std::pin::pin!(stop);
+    if tokio::time::timeout(Duration::ZERO, &mut stop).await.is_ok() {
+        return Ok(true);
+    }
     let Some(claim) = folder.claim(page.port).await? else { return Ok(false) };
     let version = || program.metadata().and_then(|it| it.modified()).ok();
-    let (own_version, mut stop, mut is_ending) = (version(), std::pin::pin!(stop), false);
+    let (own_version, mut is_ending) = (version(), false);
     loop {
         is_ending |= folder.has_lost(&claim);
         for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
