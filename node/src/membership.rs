@@ -14,7 +14,6 @@ pub mod join;
 pub mod outside;
 pub(crate) mod pace;
 pub(crate) mod replacements;
-#[doc(hidden)]
 pub mod swim;
 
 use std::collections::BTreeMap;

@@ -3,6 +3,7 @@
 pub(crate) mod beacon;
 pub mod mapping;
 pub mod reach;
+#[doc(hidden)]
 pub mod rival;
 
 pub use crate::os::route;

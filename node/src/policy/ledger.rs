@@ -254,7 +254,8 @@ impl Ledger {
                 shortage.recheck = at.now;
             }
         }
-        self.window.begin(&at.view.me, !arrived.is_empty() || !gone.is_empty(), at.now);
+        self.window.begin(&at.view.me, (!arrived.is_empty() || !gone.is_empty(), at.leaving), at.now);
+        self.window.takers = up.iter().copied().filter(|node| at.view.table.takes_shards(node)).collect();
         self.arrivals.extend(arrived);
         self.refresh.next(at.now, at.config.lost_after, at.config.survey_interval);
         (self.view, self.up, self.pass) = (at.view.clone(), up, Pass::default());
@@ -345,8 +346,9 @@ impl Ledger {
             counts.lacks(lack);
             own.lacks(lack);
         }
-        let reasons =
-            Reason::ALL.into_iter().zip(own.short).filter(|(it, short)| *it != Reason::Away && short.stripes > 0);
+        // The inventory shows the other reasons by itself.
+        let is_hidden = |reason| matches!(reason, Reason::Repairing | Reason::Quota | Reason::Malformed);
+        let reasons = Reason::ALL.into_iter().zip(own.short).filter(|(it, short)| is_hidden(*it) && short.stripes > 0);
         self.window.set_reason(reasons.max_by_key(|(_, short)| short.stripes).map(|(reason, _)| reason));
         counts
     }
@@ -420,6 +422,7 @@ impl Ledger {
                 _ => all.extend(moves.into_iter().map(|(index, what)| (*stripe, index, what))),
             }
         }
+        self.window.has_found_moves |= !all.is_empty();
         all
     }
 

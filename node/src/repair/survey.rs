@@ -47,6 +47,7 @@ enum Work {
     CatchUp,
     Agenda,
     Repair,
+    Shed,
 }
 
 struct Survey<'a> {
@@ -117,6 +118,7 @@ impl<'a> Survey<'a> {
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
                 () = core.alerts.wait() => Work::Agenda,
                 () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
+                () = std::future::ready(()), if self.shedding.is_cut_short => Work::Shed,
             };
             let began = Instant::now();
             match work {
@@ -133,6 +135,7 @@ impl<'a> Survey<'a> {
                 }
                 Work::Agenda => self.work_agenda().await,
                 Work::Repair => self.repair().await,
+                Work::Shed => self.shed(next_pass.saturating_duration_since(began)).await,
             }
             LOOPS.into_iter().for_each(|which| core.metrics.loop_ran(which, began.elapsed(), core.uptime()));
         }

@@ -213,6 +213,22 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
     }
 }
 
+#[test]
+fn a_shard_that_has_failed_its_audit_is_proved_again_or_rebuilt() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (cluster, mut writer) = ready(network, 5).await;
+        let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();
+        tokio::time::sleep(seconds(180)).await;
+        let homes = cluster.node(0).unwrap().core().membership.view().ring.walk_stripe(&stripe, scheme()).take(2);
+        let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
+        let core = cluster.node(first).unwrap().core();
+        core.failed_audits.add(stripe, homes[1], cluster.store(second).held(&stripe)[0].index);
+        let is_settled =
+            |_: &SimCluster| core.failed_audits.of(&stripe).is_empty() || core.status().repaired_shards > 0;
+        cluster.until("the doubt is settled", seconds(180), is_settled).await.unwrap();
+    });
+}
+
 /// Nodes die one by one. Repair waits, then rebuilds, and finally has too few nodes.
 #[test]
 fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {

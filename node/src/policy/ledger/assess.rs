@@ -316,7 +316,9 @@ impl Ledger {
         if !alerted && sleepers().count() > asleep {
             return self.sleepers_until(at, &stripe);
         }
-        let away = look.is_any_away && self.locations.is_unsure(&stripe);
+        let away = look.is_any_away
+            && self.locations.is_unsure(&stripe)
+            && !self.window.has_waited(config.repair_lazy_after, now);
         let may_sleep = if away { census.scheme.n() } else { asleep };
         let seen = Seen::new(census.scheme, plan.condition, plan.reachable, may_sleep);
         let seen = Seen { away, silent: look.is_any_silent, uploading: case.may_be_uploading, alerted, ..seen };

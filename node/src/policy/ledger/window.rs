@@ -46,11 +46,11 @@ pub(crate) struct Inventoried {
 /// What a stripe needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Work {
-    /// Shards are missing, and can be rebuilt.
+    /// Shards are missing, and a node could take one.
     Repair,
     /// A local shard belongs elsewhere.
     Move,
-    /// It is in danger, and only absent nodes or the trash can help.
+    /// Only absent nodes, more room or the trash can help.
     Wait,
 }
 
@@ -74,6 +74,8 @@ struct Tally {
     /// Bytes of the shards that it lacks, and the cost of repairing it now.
     missing: u64,
     cost: u64,
+    /// Why no node can take what it lacks.
+    stuck: Option<Reason>,
     /// When repair stops waiting for the first of its sleepers.
     until: Option<Instant>,
 }
@@ -97,6 +99,12 @@ pub(super) struct Window {
     lanes: [Lane; 3],
     /// The nodes that are up, and that the inventory has not heard. `true` marks those that it has given up.
     unheard: BTreeMap<NodeId, bool>,
+    /// The nodes that are up and have room.
+    pub(super) takers: Vec<NodeId>,
+    /// A look in this pass has found a shard to move, or this node is leaving.
+    pub(super) has_found_moves: bool,
+    /// Since when the passes have left out stripes that need repair.
+    backlog: Option<Instant>,
     /// Decides the lots of a pass.
     salt: u64,
     redrawn: Option<Instant>,
@@ -119,9 +127,11 @@ struct Triage {
 
 impl Window {
     /// Begins a pass. Nodes that `have_changed` may have made other stripes the weakest.
-    pub(super) fn begin(&mut self, me: &NodeId, have_changed: bool, now: Instant) {
+    pub(super) fn begin(&mut self, me: &NodeId, (have_changed, is_leaving): (bool, bool), now: Instant) {
         let is_old = now - *self.redrawn.get_or_insert(now) >= REDRAWN_AFTER;
         self.redrawn.take_if(|_| is_old);
+        self.backlog = self.lanes[Work::Repair as usize].has_overflowed.then(|| self.backlog.unwrap_or(now));
+        self.has_found_moves = is_leaving;
         for lane in &mut self.lanes {
             let is_redrawn = (lane.has_overflowed && have_changed) || (lane.has_left_needy && is_old);
             *lane = Lane { is_redrawn, ..Lane::default() };
@@ -132,7 +142,15 @@ impl Window {
 
     /// Whether the last pass has left out stripes that need a move, and such as need a repair.
     pub(super) fn has_left_out(&self) -> (bool, bool) {
-        (self.lanes[Work::Move as usize].has_overflowed, self.lanes[Work::Repair as usize].has_overflowed)
+        (
+            self.lanes[Work::Move as usize].has_overflowed && self.has_found_moves,
+            self.lanes[Work::Repair as usize].has_overflowed,
+        )
+    }
+
+    /// Whether stripes have needed repair for so long. A new draw forgets how long each of them has waited.
+    pub(super) fn has_waited(&self, time: Duration, now: Instant) -> bool {
+        self.backlog.is_some_and(|since| now - since >= time)
     }
 
     pub(super) fn set_reason(&mut self, reason: Option<Reason>) {
@@ -178,7 +196,7 @@ impl Ledger {
         };
         let lane = &mut self.window.lanes[work as usize];
         // The ledger's own rules pace the looks at a stripe that it knows as the inventory does.
-        if is_remembered && !lane.is_redrawn && (is_short || work == Work::Move) {
+        if is_remembered && !lane.is_redrawn && (is_short || (work == Work::Move && found.tally.cost == 0)) {
             lane.kept += 1;
             return self.visit(at, stripe);
         }
@@ -238,13 +256,13 @@ impl Ledger {
         is_regular && work != Some(Work::Move)
     }
 
-    fn tally(&mut self, Tally { condition, spare, missing, cost, until }: Tally) {
+    fn tally(&mut self, Tally { condition, spare, missing, cost, stuck, until }: Tally) {
         self.pass.counts.count(condition, spare);
         let reason = match condition {
             Condition::Whole | Condition::Unconfirmed => return,
             Condition::Unreadable if until.is_none() => Reason::TooFewShards,
             _ if cost == 0 => Reason::Away,
-            _ => self.window.reason.unwrap_or(Reason::Repairing),
+            _ => stuck.or(self.window.reason).unwrap_or(Reason::Repairing),
         };
         self.window.short += usize::from(!condition.is_kept());
         self.window.cost += if reason == Reason::Repairing { cost } else { 0 };
@@ -263,17 +281,21 @@ impl Ledger {
         let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
         let lacking = if there < scheme.k() { 0 } else { scheme.n() - there - asleep(patience) };
         let is_here = known.shards.iter().any(|(node, _)| *node == at.view.me);
+        let is_free = |node: &NodeId| known.shards.iter().all(|(holder, _)| holder != node);
+        let stuck = (lacking > 0 && !self.window.takers.iter().any(is_free))
+            .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
         let work = match () {
             () if at.leaving && is_here => Some(Work::Move),
-            () if lacking > 0 => Some(Work::Repair),
-            () if !condition.is_kept() => Some(Work::Wait),
-            () => (is_here && self.may_move(at, &known, (&walk, is_regular), is_full)).then_some(Work::Move),
+            () if lacking > 0 && stuck.is_none() => Some(Work::Repair),
+            () if is_here && self.may_move(at, &known, (&walk, is_regular), is_full) => Some(Work::Move),
+            () => (!condition.is_kept()).then_some(Work::Wait),
         };
         let tally = Tally {
             condition,
             spare: there.saturating_sub(scheme.k()),
             missing: (scheme.n() - there) as u64 * u64::from(len),
             cost: if lacking > 0 { (shard_cost(len as usize) * (scheme.k() + lacking)) as u64 } else { 0 },
+            stuck,
             until: recalled.asleep(patience, at.now).min().and_then(|since| since.checked_add(patience)),
         };
         Triage { walk, recalled, tally, work, is_regular }
@@ -289,7 +311,7 @@ impl Ledger {
     ) -> bool {
         let homes = &walk[..known.held.scheme.n().min(walk.len())];
         let is_empty = |home: &&NodeId| known.shards.iter().all(|(node, _)| node != *home);
-        let takes = |home: &NodeId| self.up.contains(home) && at.view.table.takes_shards(home);
+        let takes = |home: &NodeId| self.window.takers.contains(home);
         if is_regular && (homes.contains(&at.view.me) || !homes.iter().filter(is_empty).any(takes)) {
             return false;
         }

@@ -27,6 +27,9 @@ const REST_A_SHARD: Duration = Duration::from_millis(2);
 /// The shortest pause between a pass and one that a caller wants.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
 
+/// The longest pause. Counts that are older than ten minutes are taken to be stale.
+const LONGEST_PAUSE: Duration = Duration::from_secs(480);
+
 /// How long a pass waits for the inventory to hear all nodes, and what each shard held adds to that.
 const SETTLING: Duration = Duration::from_secs(3);
 const SETTLING_A_SHARD: Duration = Duration::from_micros(50);
@@ -61,8 +64,9 @@ pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[He
     if (known.need == Need::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
         return None;
     }
-    let has_lost = known.has_lost || known.shards.iter().any(|(node, _)| view.gone(node));
-    known.shards.retain(|(node, _)| *node != view.me);
+    let failed = core.failed_audits.of(&stripe);
+    let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.gone(node));
+    known.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
     known.shards.extend(live_indices(held).map(|index| (view.me, index)));
     let complete = first.complete || known.need == Need::Listed;
     Some(Inventoried { stripe, held: Held { complete, ..first }, has_lost, shards: known.shards })
@@ -71,7 +75,7 @@ pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[He
 impl Survey<'_> {
     /// The pause between a pass and one that a caller wants.
     pub(super) fn pause(&self) -> Duration {
-        for_each_shard(self.core, PAUSE_A_SHARD).max(SHORTEST_PAUSE)
+        for_each_shard(self.core, PAUSE_A_SHARD).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
     }
 
     /// The counts of the last pass, if another would find the same.
@@ -96,7 +100,7 @@ impl Survey<'_> {
         core.metrics.repair_queue.set(self.ledger.backlog() as i64);
         core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
         self.publish(false);
-        self.shed().await;
+        self.shed(Duration::MAX).await;
         departure::finish(core).await;
     }
 

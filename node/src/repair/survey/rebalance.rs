@@ -24,7 +24,7 @@ impl Survey<'_> {
             let moves = self.ledger.moves(&core.situation(), found, cause, core.store.full());
             self.move_all(found, moves).await
         };
-        self.has_moved |= !moved.is_empty();
+        self.has_moved |= moved.values().any(|changed| !changed.is_empty());
         notify::moved(core, &mut self.ledger, found, moved).await;
     }
 

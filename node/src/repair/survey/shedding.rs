@@ -31,6 +31,8 @@ pub(super) struct Shedding {
     /// Laps in a row that moved nothing, and the end of the pause after the last.
     failures: u32,
     retry: Option<Instant>,
+    /// It has run out of time, and may go on.
+    pub is_cut_short: bool,
 }
 
 impl Shedding {
@@ -53,8 +55,14 @@ impl Shedding {
 }
 
 impl Survey<'_> {
-    /// Hands on excess shards for up to [`SHED_TIME`].
-    pub(super) async fn shed(&mut self) {
+    /// Hands on excess shards for so much `time`, but no more than [`SHED_TIME`].
+    pub(super) async fn shed(&mut self, time: Duration) {
+        let until = Instant::now() + time.min(SHED_TIME);
+        self.shed_until(until).await;
+        self.shedding.is_cut_short = !time.is_zero() && Instant::now() >= until;
+    }
+
+    async fn shed_until(&mut self, until: Instant) {
         let (core, began) = (self.core, Instant::now());
         if core.excess() == 0 {
             self.shedding = Shedding::default();
@@ -66,7 +74,7 @@ impl Survey<'_> {
         if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
             return;
         }
-        while core.excess() > 0 && began.elapsed() < SHED_TIME {
+        while core.excess() > 0 && Instant::now() < until {
             let usage = core.store.usage();
             let enough = core.excess() / (usage.live / usage.shards.max(1)).max(1);
             let stripes = core.store.stripes(self.shedding.after, (2 * enough as usize).clamp(LOOKED_AT_LEAST, BATCH));
@@ -76,7 +84,7 @@ impl Survey<'_> {
             };
             let is_live = |stripe: &StripeId| live_indices(&core.store.held(stripe)).next().is_some();
             let here: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
-            if !self.hand_on(&here, began).await {
+            if !self.hand_on(&here, until).await {
                 return;
             }
             self.shedding.after = Some(last);
@@ -84,7 +92,7 @@ impl Survey<'_> {
     }
 
     /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
-    async fn hand_on(&mut self, stripes: &[StripeId], began: Instant) -> bool {
+    async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
         let found = self.look(stripes, Cause::Verify).await;
         let (core, view, at) = (self.core, &found.view, self.core.situation());
         let mut reliefs: Vec<_> =
@@ -95,7 +103,7 @@ impl Survey<'_> {
             if core.excess() == 0 {
                 break;
             }
-            if self.yield_to_repair().await || began.elapsed() >= SHED_TIME {
+            if self.yield_to_repair().await || Instant::now() >= until {
                 goes_on = false;
                 break;
             }
