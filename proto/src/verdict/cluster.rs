@@ -103,7 +103,7 @@ impl<'a> Cluster<'a> {
         // Every commit has reached a majority of the replicas. So any half of them lists every stripe.
         let half = head_replicas(self.table.members().filter(|record| !record.leaving).count()).div_ceil(2).max(1);
         let answering = counts.iter().filter(|(status, ..)| !status.leaving).count();
-        let has_caught_up = self.majority || counts.iter().any(|(_, count, _)| !count.lags);
+        let has_caught_up = self.majority || older.has_caught_up || counts.iter().any(|(_, count, _)| !count.lags);
         let read = |(status, count, counted): Counted<'_>| {
             (spare::read(self.table, nodes, (status, count), (vault, counted)), count.is_whole && !count.lags)
         };
@@ -130,7 +130,7 @@ impl<'a> Cluster<'a> {
         let silent = nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node);
         let silent: BTreeSet<NodeId> = silent.chain(dropped).collect();
         let uncounted = if is_any_exact { 0 } else { self.heard.len() - older.current };
-        if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !(has_caught_up || older.current > 0)) {
+        if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
             (found.hiding, found.is_understated) = (silent, true);
         } else {
             found.is_counting |= silent.len() + uncounted >= self.narrowest.min(nodes.len());

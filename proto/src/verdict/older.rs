@@ -25,16 +25,20 @@ pub(super) struct Older<'a> {
     pub current: usize,
     /// So many have found a holder that answers for every acknowledged stripe.
     pub vouching: usize,
+    /// Some node does not say that it may have missed commits.
+    pub has_caught_up: bool,
 }
 
 impl<'a> Older<'a> {
     pub(super) fn of(table: &'a MemberTable, heard: &'a Heard<'a>, sum: &Stripes) -> Self {
-        let mut older = Self { table, heard, found: Findings::default(), current: 0, vouching: 0 };
+        let mut older =
+            Self { table, heard, found: Findings::default(), current: 0, vouching: 0, has_caught_up: false };
         for status in heard.values().filter(|status| status.count.is_none()) {
             let is_current = match &status.margin {
                 Some(margin) => older.add_margin(status, margin),
                 None => older.add_histogram(status, sum),
             };
+            older.has_caught_up |= status.roll_call.as_ref().is_none_or(|call| !call.lags);
             older.current += usize::from(is_current);
             older.found.is_understated |= !is_current;
             status.roll_call.iter().for_each(|call| older.add_roll_call(call));

@@ -104,6 +104,7 @@ fn stripes_that_no_node_can_take_do_not_fill_the_window_for_repair() {
     let is_helped = |stripe: &StripeId| stripe.0[20] < 50;
     let drawn = world.triage(&mut ledger, |stripe| if is_helped(stripe) { vec![4] } else { vec![5] });
     assert_eq!(drawn.iter().filter(|it| is_helped(it)).count(), (0..STRIPES).map(id).filter(is_helped).count());
-    let (counts, few) = (ledger.end_pass(|_| true), Reason::ALL.iter().position(|it| *it == Reason::TooFewNodes));
-    assert!(counts.short[few.unwrap()].stripes > 0 && ledger.repair_bytes() == 0 && !ledger.wants_more(), "{counts:?}");
+    assert_eq!(drawn.iter().filter(|it| !is_helped(it)).count(), WINDOW);
+    ledger.end_pass(|_| true);
+    assert!(ledger.repair_bytes() == 0 && !ledger.wants_more());
 }
