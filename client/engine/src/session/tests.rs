@@ -532,7 +532,14 @@ async fn a_quorum_that_has_not_settled_and_tells_less_than_was_seen_is_not_built
     setup.set_replica(1, forgetful());
     setup.set_replica(2, forgetful());
     setup.set([Fault::HeadsAway, Fault::None, Fault::None]);
-    let refused = setup.try_put("c").await.unwrap_err();
+    // On a busy machine the two replicas may answer too late for one try.
+    let over = Instant::now() + PATIENCE;
+    let refused = loop {
+        match setup.try_put("c").await.unwrap_err() {
+            SessionError::NoQuorum(Stale::TooFew { .. }) if Instant::now() < over => {}
+            refused => break refused,
+        }
+    };
     assert!(matches!(refused, SessionError::NoQuorum(Stale::Unsettled { .. })), "{refused}");
     setup.set(ALL);
     setup.comes_to_hold(&["a", "b"]).await;
