@@ -164,9 +164,11 @@ impl Placement<'_> {
     }
 
     /// The shards to rebuild from, cheapest first: own ones, then others by their `cost`, then distrusted ones.
+    /// Each stripe has its own order of equals, so that all lines are used.
     pub(crate) fn sources<C: Ord>(&self, cost: impl Fn(&NodeId) -> C) -> Vec<(NodeId, usize)> {
         let mut sources: Vec<_> = shards(&self.census.live).filter(|(node, _)| self.at.view.is_up(node)).collect();
-        sources.sort_by_cached_key(|(node, _)| (*node != self.at.view.me, cost(node)));
+        let lot = |node: &NodeId| *blake3::keyed_hash(self.stripe.as_bytes(), node.as_bytes()).as_bytes();
+        sources.sort_by_cached_key(|(node, _)| (*node != self.at.view.me, cost(node), lot(node)));
         sources.extend(shards(&self.census.evicted));
         sources
     }

@@ -4,7 +4,7 @@
 //! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::Semaphore;
@@ -57,23 +58,20 @@ struct Slow(Mutex<BTreeSet<NodeId>>);
 impl Slow {
     fn note(&self, node: NodeId, error: &CallError) {
         if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
-            self.nodes().insert(node);
+            self.0.lock().insert(node);
         }
     }
 
     fn is(&self, node: &NodeId) -> bool {
-        self.nodes().contains(node)
-    }
-
-    fn nodes(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().contains(node)
     }
 }
 
 /// Carries out plans, a few at once, within the budget. Returns each outcome and the nodes that gained shards.
 pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
     let (fetches, places) = (Semaphore::new(FETCHED_AT_ONCE), Semaphore::new(PLACED_AT_ONCE));
-    let round = &Round { core, view: &found.view, found, slow: Slow::default(), fetches, places };
+    let (slow, fetching) = Default::default();
+    let round = &Round { core, view: &found.view, found, slow, fetching, fetches, places };
     let repairs = found.plans.clone().into_iter().map(|(stripe, plan)| async move {
         let mut changed = BTreeSet::new();
         (stripe, round.repair(stripe, plan, &mut changed).await, changed)
@@ -87,6 +85,8 @@ struct Round<'a> {
     view: &'a View,
     found: &'a Assessed,
     slow: Slow,
+    /// The shards on their way from each node. Asking the least busy one favours the faster lines.
+    fetching: Mutex<BTreeMap<NodeId, usize>>,
     /// Permits to fetch a stripe's shards, and to place a shard.
     fetches: Semaphore,
     places: Semaphore,
@@ -189,7 +189,8 @@ impl Round<'_> {
         urgent: bool,
     ) -> Option<Vec<Sibling>> {
         let (core, k) = (self.core, header.scheme.k());
-        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()));
+        let busy = |node: &NodeId| self.fetching.lock().get(node).copied().unwrap_or(0);
+        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()), busy(node));
         let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();
@@ -209,9 +210,11 @@ impl Round<'_> {
                     waiting.push((node, index));
                     continue;
                 }
+                *self.fetching.lock().entry(node).or_default() += 1;
                 calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
             }
             let Some((node, index, shard)) = calls.next().await else { break };
+            self.fetching.lock().entry(node).and_modify(|shards| *shards -= 1);
             match shard {
                 Some(bytes) => {
                     core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);

@@ -27,6 +27,7 @@ const LIMIT: Duration = Duration::from_secs(6 * 3600);
 pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let (scheme, stripes) = (Scheme::new(2, 2)?, effort.bytes(2_000_000_000, 400_000_000) / (2 * SHARD as u64));
     sim::run(1, between(), LIMIT, async move |network| {
+        network.limit_packets(1472);
         let (http, repair_lazy_after) = (Some(HttpAddress::Off), Some(Span(Duration::from_secs(60))));
         let settings = Settings { http, repair_lazy_after, ..Settings::default() };
         let (mut cluster, mut writer) = ready(network, 1, NODES, NODES, settings).await;
