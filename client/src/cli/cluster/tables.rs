@@ -79,7 +79,7 @@ pub(super) fn facts(reports: &Reports) -> Table {
         counts.push(format!("{} still counting", human::count(stripes.unsurveyed, "node")));
     }
     if stripes.blind {
-        counts.push("those that only silent nodes have".into());
+        counts.push("not counting any that only silent nodes have".into());
     }
     let mut facts = Table::new(0, &[]);
     facts.fact("cluster", reports.cluster.to_string());
