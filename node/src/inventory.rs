@@ -12,6 +12,8 @@ pub(crate) mod report;
 mod saved;
 pub(crate) mod sources;
 pub(crate) mod stripes;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod testing;
 mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -26,6 +26,8 @@ pub mod store;
 pub mod upkeep;
 pub mod vaults;
 
+#[cfg(feature = "testing")]
+pub use crate::inventory::testing::parse_inventory;
 #[doc(hidden)]
 pub use crate::released::root::*;
 

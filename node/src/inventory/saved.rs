@@ -81,7 +81,7 @@ impl Inventory {
     }
 
     /// `numbers` gives the present number for each node of the file.
-    fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
+    pub(super) fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
         let (mut decoder, state) = (Decoder::new(block), &mut *self.state.lock());
         let tag = VaultTag(decoder.array("vault")?);
         let Some(vault) = state.vaults.get_mut(&tag).filter(|_| state.counted.contains(&tag)) else { return Ok(()) };

@@ -1,45 +1,14 @@
 //! The inventory's files, its rules, and its count against a plain model.
 
-use potluck_proto::cert::MemberCert;
-use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberRecord, MemberTable};
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
 use super::book::pages;
 use super::holdings::Shards;
+use super::testing::{Club, TAG, VAULT};
 use super::*;
 
-const VAULT: VaultId = VaultId([7; 32]);
-const TAG: VaultTag = VaultTag([7; 8]);
-
-/// An inventory in a cluster of six nodes, which are numbered in the order of their ids.
-struct Club {
-    inventory: Inventory,
-    view: View,
-    ids: Vec<NodeId>,
-}
-
 impl Club {
-    fn open(folder: &Path) -> Self {
-        let cluster = SecretKey::from_seed(&[0; 32]);
-        let mut table = MemberTable::new(cluster.public().into());
-        for key in (1..=6).map(|seed| SecretKey::from_seed(&[seed; 32])) {
-            let (cert, capacity) = (MemberCert::issue(&cluster, key.public().into(), "", 0, 0), 1 << 30);
-            let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
-            table.add_record(
-                MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software }
-                    .sign(&key),
-            );
-        }
-        let (ids, now) = (Vec::from_iter(table.electors()), Instant::now());
-        let view = View::new(ids[0], &table, Arc::new(table.ring()), ids.iter().map(|node| (*node, now)).collect());
-        let inventory = Inventory::open(folder, 1);
-        inventory.follow(&view, &[VAULT], Vec::new());
-        inventory.load();
-        Self { inventory, view, ids }
-    }
-
     fn listed(&self) -> Vec<(u8, u64)> {
         let lines =
             pages(0..self.inventory.lines()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
@@ -67,12 +36,7 @@ impl Club {
 
     /// The count's sets, after these nodes have answered.
     fn sets(&self, answering: impl IntoIterator<Item = usize>) -> Vec<wire::HolderSet> {
-        for node in answering.into_iter().map(|node| self.ids[node]) {
-            let (cursor, sweeps) = (sources::Cursor { run: 1, next: 0 }, BTreeMap::new());
-            let answered = Answered { cursor, sweeps, compared: Instant::now(), is_partial: false };
-            self.inventory.end(&node, &self.inventory.begin(&self.view, &node).unwrap(), Some(answered));
-        }
-        self.inventory.count(&self.view, &BTreeSet::new(), false).vaults.remove(0).sets
+        self.count(answering).vaults.remove(0).sets
     }
 }
 

@@ -4,6 +4,7 @@
 //! tests replay the files in `seeds/`, so that no target rots between runs.
 
 pub mod codec;
+pub mod inventory;
 pub mod router;
 pub mod signed;
 pub mod store;
@@ -15,7 +16,7 @@ pub mod wire;
 pub type Target = fn(&[u8]);
 
 /// The targets by name. A target's binary and seed folder have the same name.
-pub const TARGETS: [(&str, Target); 8] = [
+pub const TARGETS: [(&str, Target); 9] = [
     ("signed", signed::run),
     ("wire", wire::run),
     ("vault", vault::run),
@@ -23,6 +24,7 @@ pub const TARGETS: [(&str, Target); 8] = [
     ("codec", codec::run),
     ("typed", typed::run),
     ("router", router::run),
+    ("inventory", inventory::run),
     ("gateway", potluck_gateway::parse_all),
 ];
 

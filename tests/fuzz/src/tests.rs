@@ -15,7 +15,9 @@ use potluck::vault::sheet::{RecoverySheet, SheetNode};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::wire::{Members, MembersReply, Reply, Request, Table, reply, request};
+use potluck_proto::wire::{
+    Count, HolderSet, Members, MembersReply, Reply, Request, StatusReply, Table, VaultCount, reply, request,
+};
 use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -72,6 +74,19 @@ fn router_answers_parse_and_no_cut_or_changed_byte_causes_a_panic() {
     }
 }
 
+#[test]
+fn holdings_are_counted_and_no_cut_or_changed_byte_causes_a_panic() {
+    for (name, bytes) in holdings() {
+        assert!(super::inventory::parse(&bytes), "{name}");
+        for at in 0..bytes.len() {
+            super::inventory::run(&bytes[..at]);
+            for byte in [0, 1, 0x7f, 0xff] {
+                super::inventory::run(&[&bytes[..at], &[byte], &bytes[at + 1..]].concat());
+            }
+        }
+    }
+}
+
 /// The vectors of proto/FORMAT.md by their names.
 fn vectors() -> Vec<(String, Vec<u8>)> {
     let text = include_str!("../../../proto/FORMAT.md");
@@ -100,6 +115,22 @@ fn messages() -> Vec<(String, Vec<u8>)> {
         ("table".into(), table.encode_to_vec()),
         ("request".into(), Request { kind: Some(request::Kind::Members(call)) }.encode_to_vec()),
         ("reply".into(), Reply { kind: Some(reply::Kind::Members(answer)) }.encode_to_vec()),
+    ]
+}
+
+/// Seeds for the `inventory` target. Layouts: node/FORMAT.md, "Holders" and "Holdings".
+fn holdings() -> Vec<(String, Vec<u8>)> {
+    let part = |kind: u8, bytes: &[u8]| [&[kind, bytes.len() as u8], bytes].concat();
+    let line = |node: u8, index: u8| part(node, &[0, 5, 5, 5, 5, 5, 5, 5, 5, 1, index, 2, 2, 232, 3, 0, 0, 0]);
+    let rows = [&[7; 8][..], &[5; 8], &[2, 2, 232, 3, 0, 0, 0, 0, 3, 1, 0, 4, 1, 4, 3]].concat();
+    let set = HolderSet { holders: vec![0, 1, 2], needed: 2, bytes: 1000, ..HolderSet::default() };
+    let vault = VaultCount { vault: u64::from_le_bytes([7; 8]), sets: vec![set], ..VaultCount::default() };
+    let report = StatusReply { count: Some(Count { vaults: vec![vault], ..Count::default() }), ..Default::default() };
+    let heard = [line(1, 0), line(2, 1), line(4, 3)].concat();
+    vec![
+        ("saved".into(), [part(6, &rows), line(4, 2)].concat()),
+        ("report".into(), [&heard[..], &part(7, &report.encode_to_vec())].concat()),
+        ("heard".into(), heard),
     ]
 }
 
@@ -149,6 +180,7 @@ fn make_seeds() {
         ("wire", messages()),
         ("vault", kept()),
         ("store", store),
+        ("inventory", holdings()),
         ("codec", fields("codec", 64)),
     ];
     for (target, seeds) in all {
