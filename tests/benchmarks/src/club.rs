@@ -48,9 +48,8 @@ struct Filled {
     shards: Vec<u64>,
 }
 
-pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
-    let stripes = |full| effort.bytes(full, full / 100) / STRIPE_BYTES;
-    Ok([large_node(stripes(FIVE_BYTES))?, twelve(stripes(TWELVE_BYTES))?].concat())
+fn stripes(effort: Effort, full_bytes: u64) -> u64 {
+    effort.bytes(full_bytes, full_bytes / 100) / STRIPE_BYTES
 }
 
 fn fill(nodes: usize, scheme: Scheme, stripes: u64) -> Result<Filled> {
@@ -127,8 +126,9 @@ fn until_calm(cluster: &mut Processes, node: usize) -> Result<()> {
     }
 }
 
-fn large_node(stripes: u64) -> Result<Vec<Figure>> {
-    let Filled { mut cluster, ids, shards } = fill(5, Scheme::new(2, 2)?, stripes)?;
+/// What a node with 8 TB needs.
+pub(super) fn large_node(effort: Effort) -> Result<Vec<Figure>> {
+    let Filled { mut cluster, ids, shards } = fill(5, Scheme::new(2, 2)?, stripes(effort, FIVE_BYTES))?;
     until_exact(&cluster, 0, 2)?;
     (0..5).try_for_each(|node| until_calm(&mut cluster, node))?;
     let mut figures = vec![
@@ -173,7 +173,9 @@ fn large_node(stripes: u64) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-fn twelve(stripes: u64) -> Result<Vec<Figure>> {
+/// Whether a club of twelve counts every stripe.
+pub(super) fn twelve(effort: Effort) -> Result<Vec<Figure>> {
+    let stripes = stripes(effort, TWELVE_BYTES);
     let Filled { mut cluster, shards, .. } = fill(12, Scheme::new(1, 1)?, stripes)?;
     until_exact(&cluster, 0, 1)?;
     until_calm(&mut cluster, 0)?;
