@@ -98,7 +98,7 @@ async fn entries<S: Relocate + Send>(
             let pointer = node(store, keys, root, true, known).await?;
             if pointer != root.pointer {
                 moved = true;
-                *entry = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot }.entry();
+                *entry = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot }.entry_like(entry);
             }
             continue;
         }
