@@ -147,6 +147,19 @@ impl Overview {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
         cluster.by_vault().into_iter().map(|(vault, found)| (vault, words::verdict(&cluster, &found))).collect()
     }
+
+    /// The verdict on one of them, in words for its owner.
+    #[must_use]
+    pub fn for_owner<'a>(
+        table: &MemberTable,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+        vault: VaultId,
+    ) -> Option<Verdict> {
+        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let own = cluster.by_vault().into_iter().find(|(other, _)| *other == vault);
+        own.map(|(_, found)| words::verdict_for(&cluster, &found, true))
+    }
 }
 
 fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Heard<'a> {

@@ -21,11 +21,18 @@ struct Case<'a> {
     cluster: &'a Cluster<'a>,
     found: &'a Findings,
     stripes: &'a Stripes,
+    /// The findings are about the reader's own vault.
+    is_own: bool,
 }
 
 /// The first rule that applies gives the verdict.
 pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
-    let (stripes, case) = (&cluster.stripes, Case { cluster, found, stripes: &cluster.stripes });
+    verdict_for(cluster, found, false)
+}
+
+/// The same, for the owner of the data if it `is_own`.
+pub(super) fn verdict_for(cluster: &Cluster<'_>, found: &Findings, is_own: bool) -> Verdict {
+    let (stripes, case) = (&cluster.stripes, Case { cluster, found, stripes: &cluster.stripes, is_own });
     let unknown = |why: &str, advice| {
         said(Answer::Unknown, format!("Not known: {why}.{}", case.last_count()), Some(advice), None)
     };
@@ -101,6 +108,9 @@ impl Case<'_> {
                 "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault recode \
                  --prune' spreads the older data."
                     .into()
+            }
+            (None, None) if self.is_own => {
+                "Run 'potluck vault recode --prune'. If that changes nothing, add machines first.".into()
             }
             (None, None) => {
                 "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first."
@@ -233,7 +243,7 @@ impl Case<'_> {
             None => format!("the vault {}", vault.short()),
         };
         let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
-        if owners.is_empty() || table.vaults().count() == 1 {
+        if self.is_own || owners.is_empty() || table.vaults().count() == 1 {
             return String::new();
         }
         format!(" It belongs to {}.", list(owners.into_iter().collect()))
