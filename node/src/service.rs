@@ -1,6 +1,7 @@
 //! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
 mod admission;
+mod last_backups;
 mod operator;
 mod quota;
 mod report;
@@ -158,6 +159,11 @@ async fn answer(
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let bytes = core.store.owned(&wire::id("vault", &call.vault)?);
             reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: core.books() })
+        }
+        Kind::LastBackups(call) => {
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            let may_tell = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
+            reply::Kind::LastBackups(last_backups::answer(core, call, may_tell).await?)
         }
         Kind::Status(call) => {
             if matches!(caller.role, Role::Stranger) {

@@ -12,11 +12,11 @@ pub use messages::{
     Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll, EnrollReply,
     Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
     GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
-    HoldingsReply, Introduce, Introduced, Knock, Knocked, Loss, Margin, Members, MembersReply, Memory, Moved,
-    OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads,
-    Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short, Source, Spread, SpreadReply, Status,
-    StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply,
-    WriteHead, admin, books, reach, reply, request, short,
+    HoldingsReply, Introduce, Introduced, Knock, Knocked, LastBackup, LastBackups, LastBackupsReply, Loss, Margin,
+    Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
+    PutShardReply, Ranges, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short,
+    Source, Spread, SpreadReply, Status, StatusReply, Steps, StoreStatus, Summon, Summoned, Table, VaultBytes,
+    VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

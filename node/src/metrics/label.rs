@@ -167,6 +167,8 @@ labels! {
         FollowSweep = "follow_sweep",
         /// How much of a vault is here.
         VaultUse = "vault_use",
+        /// A device tells and hears when vaults were last backed up.
+        LastBackups = "last_backups",
         /// The node's state.
         Status = "status",
         /// The operator's calls.
@@ -214,6 +216,7 @@ impl Call {
             Some(Kind::ExchangeHeads(_)) => Self::ExchangeHeads,
             Some(Kind::FollowSweep(_)) => Self::FollowSweep,
             Some(Kind::VaultUse(_)) => Self::VaultUse,
+            Some(Kind::LastBackups(_)) => Self::LastBackups,
             Some(Kind::Status(_)) => Self::Status,
             Some(Kind::Admin(_)) => Self::Admin,
             Some(Kind::FetchVault(_)) => Self::FetchVault,
