@@ -10,6 +10,7 @@ mod context;
 mod demo;
 mod failure;
 mod files;
+mod gaps;
 mod help;
 mod hosted;
 #[cfg(feature = "embedded")]
@@ -71,6 +72,8 @@ enum Command {
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
     Status(cluster::reports::StatusOptions),
+    /// Show what this computer's backup lacks, and mend or accept that
+    Gaps(gaps::Gaps),
     /// Open your page in the browser: see the backups, find files and put them back
     Open(open::Open),
     /// Let backups and repairs wait for a while
@@ -184,6 +187,7 @@ impl Command {
             #[cfg(feature = "embedded")]
             Self::Leave(command) => &command.options,
             Self::Status(command) => &command.options,
+            Self::Gaps(command) => &command.options,
             Self::Open(command) => &command.options,
             Self::Pause(command) => &command.options,
             Self::Resume(options) => options,
@@ -373,6 +377,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
                 help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)
             }
             Command::Status(args) => status::status(&brief()?, &args).await,
+            Command::Gaps(args) => gaps::gaps(&brief()?, args).await,
             Command::Open(args) => open::open(&context()?, &args),
             Command::Pause(args) => agent::pause(&context()?, args.time.0),
             Command::Resume(_) => agent::pause(&context()?, std::time::Duration::ZERO),

@@ -65,7 +65,7 @@ async function call(body, headers = {}) {
 
 test("an empty vault is no Yes", async () => {
   await says(page, "last", "None yet");
-  await says(page, "answer", "No backup yet");
+  await says(page, "answer", /^Careful.*no backup yet/);
   await inspect(page, "my-empty", "light");
   await press(tab("Find files"));
   await says(page, "find-said", "Nothing is backed up yet");
@@ -249,6 +249,28 @@ test("one file or several are downloaded, and what is left out is named", async 
   await says(page, "put-text", /3 left out.*Potluck's own folder/);
   await inspect(page, "my-left-out", "dark");
   await press(button("Done"));
+});
+
+test("a gap is mended or accepted with a click, and the club is shown", async () => {
+  for (const name of ["Scans", "Films"]) {
+    write(`second/${name}/one`, name);
+    fs.symlinkSync(at(`second/${name}`), at(`Photos/${name}`));
+  }
+  await press(tab("Overview"));
+  await press(button("Back up now"));
+  await says(page, "gaps", /Films.*is a link.*Scans/s);
+  await says(page, "answer", /^Careful/);
+  await inspect(page, "my-gaps", "light", "dark-phone");
+  await press(page.locator("#gaps li", { hasText: "Films" }).getByRole("button", { name: "Accept" }));
+  await press(page.locator("#agree"));
+  await eventually(async () => assert.equal(await page.locator("#gaps li").count(), 1));
+  await press(button("Keep its files too"));
+  await says(page, "answer", "Yes.");
+  assert.deepEqual(potluck("ls", "-R", "--snapshot", "latest").match(/\w+\/one/g), ["Scans/one"]);
+  await says(page, "club", /desk \(you\).*Last backup.*is up/is);
+  await press(page.getByLabel("Tell the others"), "Space");
+  await eventually(() => assert(JSON.parse(potluck("status", "--json")).club.find(({ own }) => own).tells_club));
+  await press(tab("Find files"));
 });
 
 test("strangers get nothing, no file runs, and no request sets a command", async () => {

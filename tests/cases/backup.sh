@@ -172,9 +172,9 @@ case_files_that_grow_or_vanish_meanwhile() {
     rm -r f/m* f/z
     kill -CONT $!
     wait $!
-    same "$(grep -vc 'f/a: changed while' warnings)" 0
+    test ! -s warnings
     same "$(stored f)" 'a|m100'
-    same "$(potluck dump latest "$here/f/a" | wc -c)" $((130 << 20))
+    same "$(potluck dump latest "$here/f/a" | wc -c)" $(((130 << 20) + 5))
 }
 
 case_holes_are_neither_read_nor_filled() {

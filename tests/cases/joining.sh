@@ -609,8 +609,17 @@ case_status_says_whose_data_is_weak() {
     joins bob 4812
     # Her first backup was made while her machine was the only one.
     eventually eval "ends 8 as bob potluck status && says 'It belongs to ann\.' && says 'Your own vault is not affected'"
-    ann_tells 8 'It belongs to ann\.'
-    never_says 'not affected'
+    says '^Is the data safe. Yes'
+    ann_tells 8 '^Is the data safe. Careful'
+    never_says 'not affected|belongs to|Its owner'
+}
+
+case_the_founders_first_backup_is_spread_once_a_friend_has_joined() {
+    founds ann
+    joins bob 4812
+    # The agent does this every two minutes.
+    as ann potluck agent look
+    ann_tells 0 '^Is the data safe. Yes'
 }
 
 case_an_undeleted_vault_has_its_last_night_as_the_latest() {

@@ -70,6 +70,7 @@ case_an_undelete_that_comes_too_late_alarms_nobody() {
     potluck backup f
     potluck forget latest --prune
     potluck put f/a a
+    potluck gaps --restores-only on
     wipe 2
     answers 0
     shards 1 >before

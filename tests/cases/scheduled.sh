@@ -20,9 +20,10 @@ case_a_scheduled_backup_that_fails_or_is_overdue_is_no_yes() {
     # A run by hand promises no other.
     mv f away
     ends 3 potluck run p.toml
-    tells 0 Yes
+    tells 8 'Careful: this computer has no backup yet'
+    never_says failed
     ends 3 potluck run p.toml --retry 2h
-    tells 8 'Careful: the backup of .* failed'
+    tells 8 'Careful: the backup of .* failed: cannot read .*/f'
     says "potluck run $here/p.toml"
     ends 8 potluck status --json
     says '"concerns":\[\{[^}]*"kind":"failed"'
@@ -110,6 +111,7 @@ case_deletions_are_named_and_a_deleted_vault_is_no_yes() {
     potluck vault delete --yes
     tells 8 'Careful: everything in this vault has been deleted'
     potluck put f/a a
+    potluck gaps --restores-only on
     tells 0 Yes
     potluck node vaults end --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')"
     tells 8 "Careful: the cluster's operator has ended this vault"

@@ -47,6 +47,7 @@ case_status_does_not_wait_for_a_quorum_that_has_just_died() {
 
 case_status_shows_backups_and_room_without_parity() {
     vault 2 --scheme 1+1
+    potluck gaps --restores-only on
     ends 0 potluck status
     says 'last backup +none yet'
     says 'about 4\.[12][0-9]* GiB on the cluster$'

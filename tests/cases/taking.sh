@@ -22,11 +22,11 @@ club() {
     enters hog 4813 10MB join "$(as ann invite hog)"
 }
 
-case_who_gives_little_is_stopped_before_the_upload_and_the_others_go_on() {
+case_who_gives_little_stores_only_what_fits_and_the_others_go_on() {
     club
     for n in 1 2 3 4 5 6; do noise hog/f/$n 20M; done
     ends 1 as hog backup hog/f
-    says 'up to 120 MiB.*room for.*before the upload.*--space'
+    says 'no room for 5 files of 100 MiB.*--space'
     [ "$(figure hog leftover_bytes)" -lt 1000000 ]
     # What shrinks, or is there twice, is not refused for its size.
     rm hog/f/[2-6]

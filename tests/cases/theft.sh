@@ -113,6 +113,8 @@ case_a_stolen_founder_can_only_invite() {
 case_malware_rewrites_everything_and_status_gives_the_way_back() {
     locked 3
     as desk potluck vault recover --sheet sheet.txt --no-passphrase
+    as desk potluck gaps --restores-only on
+    potluck gaps --restores-only on
     for n in $(seq 20); do seq "$n" 3000 >"f/$n.txt"; done
     potluck put -r f docs
     potluck mv docs papers

@@ -6,7 +6,9 @@
 
 mod acts;
 mod audit;
+mod desk;
 mod greed;
+pub mod household;
 mod machines;
 mod members;
 mod oracle;
@@ -285,7 +287,7 @@ impl Life {
                 self.conclude(deed, exit);
             }
             Purpose::Ask(asker) => {
-                if let Some(answer) = Answer::of(&field(exit, "safety")) {
+                if let Some(answer) = Answer::of(exit) {
                     self.oracle.hear(&self.machines, asker, began, &answer);
                     if let Asker::Member(member) = asker
                         && answer.is_yes()

@@ -48,10 +48,8 @@ fn fresh_lives() {
     let first = sim::seed(1);
     let (next, end) = (AtomicU64::new(first), first + given("POTLUCK_LIVES").unwrap_or(1));
     let reports: Mutex<BTreeMap<u64, Report>> = Mutex::default();
-    let threads =
-        given("POTLUCK_LIFE_THREADS").unwrap_or_else(|| std::thread::available_parallelism().unwrap().get() as u64);
     std::thread::scope(|scope| {
-        for _ in 0..threads {
+        for _ in 0..threads() {
             scope.spawn(|| {
                 for seed in
                     std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
@@ -122,9 +120,51 @@ fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
         assert!(days.contains(&(day % 30)) && cause == expected, "day {day}: {cause}");
     }
     for (month, (snapshots, bytes)) in year.months.into_iter().enumerate() {
-        assert!((8..=13 + month).contains(&snapshots), "month {month}: {snapshots} snapshots");
+        // Each backup has the last copy of a version, which stays for 90 days. A month has 25 or 26 backups.
+        let lately = 25 * (month + 1).min(3);
+        assert!((lately..=lately + 13 + month).contains(&snapshots), "month {month}: {snapshots} snapshots");
         // With 2+2 a byte takes two. Waste waits 7 days for a prune, 3 for the delay, 7 in the trash, and 7 in which
         // its node is off.
         assert!(bytes <= (snapshots as u64 + 24) * 2 * life::year::DAILY_BYTES, "month {month}: {bytes} bytes");
     }
+}
+
+#[test]
+fn each_file_comes_back_or_its_member_is_told() {
+    let year = life::household::live(sim::seed(1), 45, true).unwrap();
+    assert_eq!(year.faults, BTreeMap::new(), "{:?}", year.notices);
+    assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
+}
+
+/// Lives `POTLUCK_LIVES` years from `POTLUCK_SIM_SEED` on. The member of each tenth seed has no trouble.
+#[test]
+#[ignore = "tests/soak years runs it"]
+fn fresh_years() {
+    let (first, days) = (sim::seed(1), given("POTLUCK_DAYS").unwrap_or(365) as u32);
+    let (next, end, failed) =
+        (AtomicU64::new(first), first + given("POTLUCK_LIVES").unwrap_or(1), Mutex::new(Vec::new()));
+    std::thread::scope(|scope| {
+        for _ in 0..threads() {
+            scope.spawn(|| {
+                for seed in
+                    std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
+                {
+                    let (began, year) = (Instant::now(), life::household::live(seed, days, seed % 10 != 0).unwrap());
+                    println!(
+                        "seed {seed}: {:.1?}, {} notices, {:?} judged",
+                        began.elapsed(),
+                        year.notices.len(),
+                        year.judged
+                    );
+                    year.faults.iter().for_each(|(kind, (days, first))| println!("  {kind}, on {days} days; {first}"));
+                    failed.lock().extend((!year.faults.is_empty()).then_some(seed));
+                }
+            });
+        }
+    });
+    assert_eq!(*failed.lock(), [0; 0]);
+}
+
+fn threads() -> u64 {
+    given("POTLUCK_LIFE_THREADS").unwrap_or_else(|| std::thread::available_parallelism().unwrap().get() as u64)
 }

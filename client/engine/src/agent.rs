@@ -3,6 +3,7 @@
 //! `schedule` and `telling` are pure functions of the settings, the journals and the time. The program carries them
 //! out, and [`crate::tasks::housekeeping`] decides what is deleted. Layout of the files: FORMAT.md, "The agent".
 
+mod cause;
 mod files;
 mod findings;
 mod journal;
@@ -12,8 +13,9 @@ mod telling;
 #[cfg(test)]
 mod tests;
 
+pub use self::cause::Cause;
 pub use self::files::{AgentError, AgentFile};
-pub use self::findings::{Cause, Finding, Findings};
+pub use self::findings::{Finding, Findings};
 pub use self::journal::{Journal, Outcome, Run};
 pub use self::schedule::{Circumstances, Hold, Next};
 pub use self::settings::{Hours, Settings};

@@ -8,6 +8,7 @@
 //! blocking calls, so give each job a task of its own.
 
 mod backup;
+pub(crate) mod databases;
 mod error;
 mod filter;
 pub(crate) mod local;
@@ -26,6 +27,7 @@ mod vanished;
 #[doc(hidden)]
 pub mod walk;
 
+pub(crate) use self::backup::hosts;
 pub use self::backup::{BackedUp, Backup, BackupOptions, BackupStats, Source, Started, readable_snapshots};
 pub use self::error::{FileError, RestoreError, StoreError};
 pub use self::filter::Excludes;

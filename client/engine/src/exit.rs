@@ -74,6 +74,11 @@ impl ExitCode {
         }
     }
 
+    /// What it stands for, as a part of a sentence.
+    pub(crate) fn meaning(self) -> &'static str {
+        self.row().1
+    }
+
     /// What a process exits with.
     #[must_use]
     pub fn number(self) -> u8 {

@@ -1,5 +1,7 @@
 //! Numbers, times and names as people read them.
 
+mod gaps;
+
 use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;

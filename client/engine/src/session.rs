@@ -43,6 +43,7 @@ pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
 pub(crate) use self::local::catalog::journal::Journal;
+pub use self::local::choices::Choices;
 pub use self::local::home::{Home, HomeError, VaultFolder};
 pub use self::local::previews::Preview;
 pub use self::outage::OUTAGE;
@@ -660,6 +661,22 @@ impl Session {
     #[must_use]
     pub fn guard(&self) -> Guard {
         upkeep::charter::guard(self)
+    }
+
+    /// By how many milliseconds this machine's clock is ahead of the nodes' clocks, if it is wrong by more than a day.
+    pub(crate) async fn clock_error_ms(&self) -> Option<i64> {
+        if self.cluster().clock_ahead_ms(self.now_ms()).is_none() {
+            self.cluster().try_refresh().await;
+        }
+        self.cluster().clock_ahead_ms(self.now_ms()).filter(|ms| ms.unsigned_abs() > 86_400_000)
+    }
+
+    /// Runs work that blocks its thread.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, SessionError> {
+        Ok(self.inner.executor.run(work).await?)
     }
 
     /// Lends the vault's words to this session. They are not stored.

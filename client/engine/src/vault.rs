@@ -12,6 +12,7 @@ pub mod commit;
 pub mod content;
 pub mod entry;
 pub(crate) mod epochs;
+pub mod gaps;
 pub mod keyfile;
 pub mod keys;
 #[cfg(test)]

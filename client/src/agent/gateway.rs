@@ -54,6 +54,10 @@ impl Serving {
         Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect(), error })
     }
 
+    pub(crate) fn is_down(&self) -> bool {
+        !self.runs
+    }
+
     pub(crate) fn text(&self) -> String {
         let all = Vec::from_iter(self.urls.iter().map(|(name, url)| format!("{name} at {url}"))).join(", ");
         if let Some(error) = &self.error {

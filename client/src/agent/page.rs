@@ -42,7 +42,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 12] = [
+const ASSETS: [(&str, &str, &str); 13] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -50,6 +50,7 @@ const ASSETS: [(&str, &str, &str); 12] = [
     ("/main.js", SCRIPT, include_str!("page/web/main.js")),
     ("/agent.js", SCRIPT, include_str!("page/web/agent.js")),
     ("/dom.js", SCRIPT, include_str!("page/web/dom.js")),
+    ("/gaps.js", SCRIPT, include_str!("page/web/gaps.js")),
     ("/home.js", SCRIPT, include_str!("page/web/home.js")),
     ("/find.js", SCRIPT, include_str!("page/web/find.js")),
     ("/back.js", SCRIPT, include_str!("page/web/back.js")),

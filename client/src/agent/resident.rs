@@ -17,6 +17,7 @@ use super::report::{Activity, Report};
 use super::worker::Worker;
 use crate::machine::{line, power};
 use crate::session::{Home, VaultFolder};
+use crate::tasks::routine;
 
 /// The time between two ticks, while idle and while a worker runs or the page is open.
 const TICK: Duration = Duration::from_secs(2);
@@ -39,6 +40,9 @@ const LOOK_DEADLINE: Duration = Duration::from_secs(600);
 /// The rest after a worker that could not note its work, as on a full disk. A look would repeat its notices.
 const WORK_REST_MS: u64 = 900_000;
 const LOOK_REST_MS: u64 = 12 * 3_600_000;
+
+/// The time between two looks for new members, while some data has no spare copy.
+const FRIENDS_MS: u64 = 120_000;
 
 /// Runs until `stop` resolves, or until nothing is left to look after. Returns false if another agent runs.
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
@@ -112,6 +116,8 @@ struct Keeper {
     begun_ms: u64,
     work_from_ms: u64,
     look_from_ms: u64,
+    /// When it last asked itself whether to look for new members.
+    friends_ms: u64,
     sensed: Option<(Instant, Circumstances)>,
     shown: (Option<Activity>, String),
 }
@@ -129,6 +135,7 @@ impl Keeper {
             begun_ms: 0,
             work_from_ms: 0,
             look_from_ms: 0,
+            friends_ms: now_ms(),
             sensed,
             shown,
         }
@@ -143,11 +150,14 @@ impl Keeper {
         let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
             return self.work.iter_mut().chain(&mut self.look).for_each(|worker| worker.stop(HASTE));
         };
-        let (journal, now_ms) = (Journal::read(&self.vault), now_ms());
+        let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let next = |how| Next::at(now_ms, &TimeZone::system(), &settings, &journal, how);
         // A rest that ends too late comes from a clock that was set back.
         let has_rested = |from_ms: u64| !(now_ms..=now_ms + LOOK_REST_MS).contains(&from_ms);
-        let is_due = next(Circumstances::default()).due_ms <= now_ms && has_rested(self.work_from_ms);
+        let may_spread = told
+            .spreadable_ms
+            .is_some_and(|ms| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms));
+        let is_due = (may_spread || next(Circumstances::default()).due_ms <= now_ms) && has_rested(self.work_from_ms);
         let mut how = if is_due || self.work.is_some() { self.sense().await } else { Circumstances::default() };
         how.paused_until_ms = folder.paused_until_ms();
         let hold = next(how).hold;
@@ -176,9 +186,14 @@ impl Keeper {
                 waits_for: hold.filter(|_| is_due),
             },
         );
+        let mut awaits_friends = false;
+        if now_ms.abs_diff(self.friends_ms) >= FRIENDS_MS {
+            (self.friends_ms, awaits_friends) =
+                (now_ms, told.spreadable_ms.is_none() && routine::awaits_friends(&self.vault));
+        }
         match &mut self.look {
             Some(look) if look.stalled() > LOOK_DEADLINE => look.stop(HASTE),
-            None if has_rested(self.look_from_ms) && Told::read(&self.vault).is_look_due(&journal, now_ms) => {
+            None if has_rested(self.look_from_ms) && (awaits_friends || told.is_look_due(&journal, now_ms)) => {
                 (self.look, self.look_from_ms) = (self.start(program, "look"), now_ms + LOOK_REST_MS);
             }
             _ => {}

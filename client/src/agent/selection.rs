@@ -1,6 +1,7 @@
 //! The part of the nightly profile that the page may change: folders, exclusions and speeds. It writes no other key
 //! from a request, so no request can set a command.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use crate::archive::paths::as_stored;
-use crate::archive::{Pattern, Patterns};
+use crate::archive::{Pattern, Patterns, Source};
 use crate::os::{self, names};
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
@@ -34,7 +35,7 @@ pub(crate) struct Selection {
 }
 
 /// The local form of an absolute path from the page, which has all paths as a snapshot does.
-pub(super) fn on_disk(path: &Path) -> Option<PathBuf> {
+pub(crate) fn on_disk(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
 
@@ -63,6 +64,21 @@ fn pointed_at(mut text: String, vault: &VaultFolder) -> anyhow::Result<String> {
 /// Gives the `new` vault the whole profile of the `old` one.
 pub(crate) fn copy(old: &VaultFolder, new: &VaultFolder) -> anyhow::Result<()> {
     Ok(durable::replace(&new.nightly_profile(), pointed_at(text(old)?, new)?.as_bytes())?)
+}
+
+/// Adds the targets of the links at or below a path to the nightly backup, and returns them.
+pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut selection = Selection::read(vault)?;
+    let folders = Vec::from_iter(selection.folders.iter().filter_map(|folder| on_disk(folder.as_ref())));
+    ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
+    let path = on_disk(path).unwrap_or_else(|| path.into());
+    let targets = BTreeSet::from_iter(Source::files(&folders)?.links_out(&path, usize::MAX).into_iter().map(|it| it.1));
+    ensure!(!targets.is_empty(), "no link at {} leads out of the folders that are kept", crate::human::path(&path));
+    for target in &targets {
+        let name = as_stored(target).to_str().map(String::from);
+        selection.folders.push(name.with_context(|| format!("the name {} is not UTF-8", crate::human::path(target)))?);
+    }
+    selection.write(vault).map(|()| targets.into_iter().collect())
 }
 
 fn strings(table: &Table, key: &str) -> Vec<String> {
@@ -100,7 +116,7 @@ impl Selection {
         }
         ensure!(!self.folders.is_empty(), "tick at least one folder");
         for folder in self.folders.iter().filter(|folder| !old.folders.contains(folder)).map(Path::new) {
-            ensure!(on_disk(folder).is_some_and(|folder| folder.is_dir()), "there is no folder {}", folder.display());
+            ensure!(on_disk(folder).is_some_and(|folder| folder.exists()), "there is no folder {}", folder.display());
         }
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
         let home: PathBuf = std::path::absolute(vault.path())?.with_file_name("").components().collect();

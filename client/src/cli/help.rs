@@ -30,7 +30,7 @@ const EVERYDAY: [(&str, &str); 14] = [
 /// All commands by subject, for `--help all`.
 const GROUPS: [(&str, &str); 7] = [
     ("Setting up", "join found invite leave agent notify pause resume"),
-    ("Looking", "status open stats cluster"),
+    ("Looking", "status gaps open stats cluster"),
     ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
     ("Present files", "put get cat ls stat cp mv rm mount umount serve"),

@@ -16,7 +16,7 @@ use clap::Args;
 use potluck_proto::human::Span;
 
 use self::reading::Profile;
-use self::step::Step;
+use self::step::{Results, Step};
 use super::context::Context;
 use super::options::Options;
 use super::terminal::screen::Screen;
@@ -27,6 +27,7 @@ use crate::machine::power::on_battery;
 use crate::session::home::expanded;
 use crate::session::{Home, SessionError, Speed};
 use crate::tasks::routine::{Done, Ending, Halt, News, Routine, StepId, StepKind, nightly_vault, to_spread};
+use crate::vault::gaps::Gap;
 use crate::{ExitCode, human};
 
 /// The default profile.
@@ -147,6 +148,10 @@ pub(super) struct Ran {
     pub(super) done: Vec<Done>,
     /// The ids of its snapshots.
     pub(super) made: Vec<String>,
+    /// What they lack.
+    pub(super) gaps: Vec<Gap>,
+    /// Why a backup has failed, as a sentence that names no file.
+    pub(super) cause: Option<&'static str>,
     pub(super) speed: Speed,
 }
 
@@ -154,6 +159,7 @@ pub(super) struct Ran {
 fn words(Done { step, ending, took }: &Done) -> String {
     match ending.code {
         ExitCode::Success => format!("{step} {}", human::span(*took)),
+        _ if ending.lacks_room() => format!("{step} done except for what has no room"),
         _ if ending.is_finished && ending.left_out > 0 => {
             format!("{step} done except for {}", human::count(ending.left_out, "unreadable path"))
         }
@@ -176,7 +182,7 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
 }
 
 pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<Ran> {
-    let (path, mut made) = (file(args.file, options)?, Vec::new());
+    let (path, mut results) = (file(args.file, options)?, Results::default());
     let mut profile = Profile::load(&path)?;
     for step in &mut profile.steps {
         if let Step::Backup(backup) = step {
@@ -185,8 +191,8 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
     }
     // Every job that `schedule` and `join` print retries.
     let is_scheduled = !args.retry.0.is_zero() || nightly_vault(&path).is_some();
-    let keep_results = |done: &[Done]| {
-        record::keep(&path, &profile.steps, News::Ran { done, is_scheduled }, options, screen);
+    let keep_results = |done: &[Done], errors: &[(StepId, String)]| {
+        record::keep(&path, &profile.steps, News::Met { done, is_scheduled, errors }, options, screen);
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if let Some(metrics) = &profile.metrics
@@ -200,13 +206,13 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
         let ended = hook(before, ExitCode::Success)?;
         if !ended.success() {
             let step = StepId { kind: StepKind::Before, number: 1 };
-            keep_results(&[Done { step, ending: Ending::of_error(ExitCode::Fault), took: begun.elapsed() }]);
+            keep_results(&[Done { step, ending: Ending::of_error(ExitCode::Fault), took: begun.elapsed() }], &[]);
             anyhow::bail!("the command before the run failed ({ended}): nothing was done");
         }
     }
     let mut routine = Routine::new(args.retry.0);
     for step in leftovers::steps(&profile.steps, options, screen).await.iter().chain(&profile.steps) {
-        let Err(halt) = run_step(step, &mut routine, &mut made, options, screen).await else { continue };
+        let Err(halt) = run_step(step, &mut routine, &mut results, options, screen).await else { continue };
         if halt == Halt::BackupFailed {
             screen.warn("a backup failed, so the other steps are skipped: no snapshot is forgotten or pruned");
         }
@@ -215,13 +221,13 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
     if let Some(like) = profile.steps.first().filter(|_| routine.is_finished()) {
         match spreading(&path, like.options()) {
             // Nothing halts a routine whose steps have all finished.
-            Ok(Some(step)) => _ = run_step(&step, &mut routine, &mut made, options, screen).await,
+            Ok(Some(step)) => _ = run_step(&step, &mut routine, &mut results, options, screen).await,
             Ok(None) => {}
             Err(error) => screen.warn(format!("cannot tell whether older data has a spare copy: {error}")),
         }
     }
     if !(args.is_agents && routine.exit() == ExitCode::Interrupted) {
-        keep_results(routine.done());
+        keep_results(routine.done(), &results.errors);
     }
     if let Some(after) = &profile.after
         && let Err(error) = hook(after, routine.exit())
@@ -231,7 +237,8 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
     let _ = screen.remark(format!("== {}", routine.done().iter().map(words).collect::<Vec<_>>().join(", ")));
     let like = profile.steps.first().map_or(options, Step::options);
     let [upload, download] = [like.limit_upload, like.limit_download].map(|limit| limit.map(|size| size.0));
-    Ok(Ran { done: routine.done().into(), made, speed: Speed { upload, download } })
+    let Results { made, gaps, cause, .. } = results;
+    Ok(Ran { done: routine.done().into(), made, gaps, cause, speed: Speed { upload, download } })
 }
 
 /// The step that stores weak data again, if that is due. It has the speed limits of `like`.
@@ -247,7 +254,7 @@ fn spreading(profile: &Path, like: &Options) -> Result<Option<Step>, SessionErro
 async fn run_step(
     step: &Step,
     routine: &mut Routine,
-    made: &mut Vec<String>,
+    results: &mut Results,
     options: &Options,
     screen: &Screen,
 ) -> Result<(), Halt> {
@@ -255,7 +262,7 @@ async fn run_step(
     // Carry on even if standard output is closed.
     let _ = screen.remark(format!("== {id}"));
     let ending = loop {
-        let ending = step.run(made, options, screen).await;
+        let ending = step.run(id, results, options, screen).await;
         let Some(pause) = routine.retry(&ending) else { break ending };
         screen.warn(format!("trying again in {}", human::span(pause)));
         tokio::select! {

@@ -119,7 +119,7 @@ impl Serve {
 pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Result<ExitCode> {
     let vault = context.folder()?;
     match args.command.take() {
-        Some(ServeCommand::Key(command)) => key::run(context.screen, &Keys::of(&vault), command)?,
+        Some(ServeCommand::Key(command)) => key::run(context.screen, &vault, command)?,
         Some(ServeCommand::Stop(_)) => {
             let had_none = matches!(Settings::read(&vault), Ok(None));
             recall(&vault).await?;

@@ -39,8 +39,8 @@ use crate::human::{self, short};
 use crate::machine::host::Passphrase;
 use crate::machine::join::{self, Admission, JoinOptions, Joined, Locking, PassphraseUse, Secrets};
 use crate::machine::node::{OwnNode, usual_folder};
-use crate::session::VaultFolder;
 use crate::session::home::expanded;
+use crate::session::{Choices, VaultFolder};
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
 
@@ -167,6 +167,7 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     let answers = args.ask(context, &join)?;
     let about = door::settle(screen, &join, join.start_node(&answers)?, !args.yes && args.advertise.is_none())?;
     let joined = join.run(about, &answers, |secrets| args.hand_over(screen, &join.node, &secrets)).await?;
+    Choices::change(&join.vault, |choices| choices.restores_only = answers.folders.is_empty())?;
     if let Some(file) = args.sheet.as_ref().filter(|file| !file.exists()) {
         screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
@@ -230,6 +231,7 @@ impl Setup {
             [] => questions::folders(join.present_folders()?, !self.yes)?,
             named => named.iter().map(|path| questions::folder(path)).collect::<Result<_, _>>().or_else(usage)?,
         };
+        let folders = questions::with_targets(context.screen, folders, !self.yes)?;
         let locking = self.locking(context, join)?;
         let passphrase = match join.passphrase_use(&folders, locking)? {
             PassphraseUse::Opening => Some(passphrase::ask(&context.options, vault)?),

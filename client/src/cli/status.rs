@@ -27,6 +27,9 @@ use crate::{ExitCode, human};
 /// Most members in the table of shares. JSON has all.
 const ACCOUNTS_SHOWN: usize = 12;
 
+/// Most gaps on the screen.
+const GAPS_SHOWN: usize = 4;
+
 pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
     let asked = if let Some(data) = args.node_folder(context)? {
@@ -51,7 +54,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     } else {
         verdict::print(
             screen,
-            &status.verdict(),
+            &status.answer(),
             &Vec::from_iter([table(&status, agent.as_ref())].into_iter().chain(shares(&status))),
         )?;
     }
@@ -76,6 +79,7 @@ async fn gather(
     if settings.is_some() {
         status.chores = Journal::read(vault).chores;
     }
+    status.is_gateway_down = Serving::of(vault).is_some_and(|serving| serving.is_down());
     status.is_thinned = settings.is_some_and(|it| it.thin) && vault.needs_passphrase().ok() == Some(Some(false));
     let asked = async {
         let session = open.await?;
@@ -109,6 +113,11 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     }
     if let Some(ms) = status.changed_ms().filter(|_| status.last_backup().is_none()) {
         table.fact("last change", format!("{}, as far as this device has seen", backups::when(ms, now_ms)));
+    }
+    let open = Vec::from_iter(status.computer.iter().flat_map(|computer| computer.gaps.open()));
+    open.iter().take(GAPS_SHOWN).for_each(|gap| table.fact("gap", super::gaps::line(gap)));
+    if open.len() > GAPS_SHOWN {
+        table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - GAPS_SHOWN));
     }
     if let Some(agent) = agent {
         let last =
@@ -148,13 +157,16 @@ fn add_concerns(status: &Status, table: &mut Table) {
         None if status.backups.is_some() => table.fact("deleted", "not known: 'potluck undelete' searches longer"),
         None => {}
     }
-    let stored = status.verdict_on_stored();
-    let is_in_verdict = status.verdict() != stored;
+    let (stored, of_all) = (status.answer_on_stored(), status.verdict_on_stored());
+    let is_in_verdict = status.answer() != stored;
     for Concern { text, advice, .. } in status.concerns().iter().skip(is_in_verdict.into()) {
         table.fact("careful", human::name(format!("{text}. {advice}").as_bytes()));
     }
     if is_in_verdict {
         table.fact("stored data", stored.text.strip_prefix("Yes. ").unwrap_or(&stored.text));
+    }
+    if of_all.answer != stored.answer {
+        table.fact("others' data", Vec::from_iter([of_all.text].into_iter().chain(of_all.advice)).join(" "));
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use potluck::vault::commit::{Commit, RootPointer};
 use potluck::vault::entry::Entry;
+use potluck::vault::gaps::Gaps;
 use potluck::vault::keyfile;
 use potluck::vault::keys::{VaultKeys, VaultSecret};
 use potluck::vault::path;
@@ -23,6 +24,7 @@ pub fn run(data: &[u8]) {
     if let Ok(entry) = Entry::decode(data, container) {
         let _ = entry.check();
     }
+    let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
     let _ = Commit::decode(data, container);
     let (secret, keys) = &*KEYS;
     let _ = RootPointer::open(keys, data);

@@ -50,7 +50,7 @@ impl Life {
         let (mut inexact, asked) = (Vec::new(), Instant::now());
         for (asker, process) in self.ask(rng) {
             let exit = self.until_ended(process).await?;
-            let Some(answer) = Answer::of(&field(&exit, "safety")) else { continue };
+            let Some(answer) = Answer::of(&exit) else { continue };
             // A vault that has lost its newest state can only say so.
             if matches!(asker, Asker::Member(member) if self.oracle.vaults[member].is_scarred) {
                 continue;

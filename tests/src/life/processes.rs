@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use potluck::cli::{Exit, Hosted};
 use potluck::session::{Bind, Environment};
+use potluck_engine::cluster::WallClock;
 use potluck_engine::os::simulated;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{Endpoint, Executor, Limits};
@@ -55,13 +56,21 @@ pub(super) struct Processes<T> {
     seed: u64,
     /// Counts sessions and sockets. Each needs its own seed and port.
     counter: Arc<AtomicU64>,
+    /// How far the clock of new processes is ahead of the nodes' clocks.
+    pub(super) ahead_ms: i64,
     tasks: JoinSet<Exit>,
     running: BTreeMap<Id, Process<T>>,
 }
 
 impl<T: 'static> Processes<T> {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, counter: Arc::default(), tasks: JoinSet::new(), running: BTreeMap::new() }
+        Self { seed, counter: Arc::default(), ahead_ms: 0, tasks: JoinSet::new(), running: BTreeMap::new() }
+    }
+
+    /// The clock of new processes.
+    pub(super) fn clock(&self, cluster: &SimCluster) -> WallClock {
+        let (clock, ahead_ms) = (cluster.clock(), self.ahead_ms);
+        Arc::new(move || clock().saturating_add_signed(ahead_ms))
     }
 
     /// Makes the environments of one process on a device.
@@ -70,7 +79,7 @@ impl<T: 'static> Processes<T> {
         cluster: &SimCluster,
         ip: IpAddr,
     ) -> (impl Fn() -> Environment + use<T>, Sockets) {
-        let (seed, counter, clock) = (self.seed, self.counter.clone(), cluster.clock());
+        let (seed, counter, clock) = (self.seed, self.counter.clone(), self.clock(cluster));
         let sockets = Sockets(cluster.network.clone(), Arc::default());
         let next = move || 3_000_000 + counter.fetch_add(1, Ordering::Relaxed);
         let bind: Bind = Arc::new({

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use potluck_proto::verdict::Answer;
-use serde::{Deserialize, Serialize};
 
-use super::{DAY_MS, HOUR_MS, Hold, Journal, Outcome};
+use super::{Cause, DAY_MS, HOUR_MS, Hold, Journal, Outcome};
 use crate::human;
+use crate::tasks::housekeeping::{Chores, WARNING_DAYS, were};
 use crate::tasks::status::{OVERDUE_MS, Status};
 
 /// A machine that wakes gets so long to catch up before its backup counts as overdue.
@@ -19,42 +19,7 @@ const REPAIR_MS: u64 = 6 * HOUR_MS;
 
 const SEE: &str = "'potluck open' says more.";
 
-/// A reason for a notice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "`words` describes them")]
-pub enum Cause {
-    No,
-    Deleted,
-    Shrunk,
-    Failed,
-    Overdue,
-    Careful,
-    Upkeep,
-    Room,
-    LeftOut,
-    Sheet,
-}
-
-impl Cause {
-    /// Its name for scripts, and the title of its notice.
-    #[must_use]
-    pub fn words(self) -> (&'static str, &'static str) {
-        match self {
-            Self::No => ("no", "your files are not safe"),
-            Self::Deleted => ("deleted", "much was deleted"),
-            Self::Shrunk => ("shrunk", "many of your files have gone"),
-            Self::Failed => ("failed", "the backup fails"),
-            Self::Overdue => ("overdue", "the backup is overdue"),
-            Self::Careful => ("careful", "your backups need care"),
-            Self::Upkeep => ("upkeep", "old backups cannot be looked after"),
-            Self::Room => ("room", "room runs short"),
-            Self::LeftOut => ("left-out", "files were left out"),
-            Self::Sheet => ("sheet", "your recovery sheet is out of date"),
-        }
-    }
-}
+const MORE_ROOM: &str = "Give more space with 'potluck join --space', or keep less.";
 
 /// A cause that holds now.
 #[derive(Debug, Clone, Default)]
@@ -78,31 +43,72 @@ impl Findings {
         self.causes.insert(cause, text.map(|text| Finding { text, patience_ms, event_ms: 0 }));
     }
 
+    /// Sets a cause that is told at once, and again after a later event.
+    fn set_event(&mut self, cause: Cause, event_ms: Option<u64>, text: Option<String>) {
+        self.causes.insert(cause, text.map(|text| Finding { text, patience_ms: 0, event_ms: event_ms.unwrap_or(0) }));
+    }
+
+    fn add_gaps(&mut self, journal: &Journal) {
+        let gaps = |cause| journal.gaps.text(|kind| Cause::of_gap(kind) == cause);
+        let text =
+            |gaps| format!("The last backup has a gap: {gaps}. 'potluck open' or 'potluck gaps' names the files.");
+        let left_out = journal.runs.iter().rfind(|run| run.outcome.is_good()).map_or(0, |run| run.left_out);
+        let unnamed =
+            (left_out > 0 && journal.gaps.all().is_empty()).then(|| human::count(left_out, "file") + " left out");
+        self.set_event(
+            Cause::LeftOut,
+            journal.grown_ms.get(&Cause::LeftOut).copied(),
+            gaps(Cause::LeftOut).or(unnamed).map(text),
+        );
+        // Without such a gap, only the cluster can say whether room is short.
+        if let Some(gaps) = gaps(Cause::Room) {
+            let text = format!("{} {MORE_ROOM}", text(gaps));
+            self.set_event(Cause::Room, journal.grown_ms.get(&Cause::Room).copied(), Some(text));
+        }
+    }
+
+    fn add_chores(&mut self, chores: &Chores, now_ms: u64) {
+        let loss =
+            chores.shrunk.last().filter(|it| chores.true_ms.unwrap_or(now_ms).abs_diff(it.found_ms) < 8 * DAY_MS);
+        let text = loss.map(|last| {
+            // One run may have compared several backups.
+            let all = || chores.shrunk.iter().filter(|it| it.found_ms == last.found_ms);
+            format!(
+                "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It \
+                 stays for at least 90 days.",
+                were(all().map(|it| it.files).sum()),
+                human::date(all().map(|it| it.before_ms).min().unwrap_or(last.before_ms))
+            )
+        });
+        self.set_event(Cause::Shrunk, loss.map(|it| it.found_ms), text);
+        let text = chores.crowded_ms.map(|_| {
+            format!(
+                "Room runs short. From {WARNING_DAYS} days after the first notice of this, the last versions of deleted \
+                 files go early, the oldest first. Put back what you still need. {MORE_ROOM}"
+            )
+        });
+        self.set_event(Cause::Thinning, chores.crowded_ms, text);
+    }
+
     /// Judges the runs. A person's own run of the profile has last succeeded `by_hand_ms`.
     #[must_use]
     pub fn of_runs(journal: &Journal, by_hand_ms: Option<u64>, hold: Option<Hold>, now_ms: u64) -> Self {
         let times = [journal.succeeded_ms, by_hand_ms, Some(journal.since_ms)];
         let good_ms = times.into_iter().flatten().filter(|ms| *ms <= now_ms + HOUR_MS).max().unwrap_or(now_ms);
-        let since = || journal.runs.iter().rev().take_while(|run| run.ended_ms > good_ms).map(|run| run.outcome);
-        let failure = since().find(|outcome| matches!(outcome, Outcome::Failed | Outcome::Partial));
+        let since = || journal.runs.iter().rev().take_while(|run| run.ended_ms > good_ms && !run.outcome.is_good());
+        let failure = since().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
         let mut found = Self { causes: BTreeMap::new(), revision: journal.revision };
-        found.set(Cause::Failed, 0, failure.map(|outcome| format!("{} {SEE}", outcome.text())));
+        let failed = failure.map(|run| format!("{} {SEE}", run.cause.as_deref().unwrap_or(run.outcome.text())));
+        found.set_event(Cause::Failed, journal.grown_ms.get(&Cause::Failed).copied(), failed);
         let age = now_ms.saturating_sub(good_ms);
         let overdue = (age > OVERDUE_MS && failure.is_none()).then(|| {
-            let last = || since().next().map_or("None has begun.", Outcome::text).into();
+            let last = || since().next().map_or("None has begun.", |run| run.outcome.text()).into();
             let why = hold.map_or_else(last, |hold| format!("Potluck waits for {}.", hold.text()));
             format!("No backup has succeeded for {}. {why} {SEE}", human::span(Duration::from_millis(age)))
         });
         found.set(Cause::Overdue, CATCH_UP_MS, overdue);
-        let left_out = journal.runs.iter().rfind(|run| run.outcome.is_good()).map_or(0, |run| run.left_out);
-        let unread = || format!("The last backup could not read {}. {SEE}", human::count(left_out, "file"));
-        found.set(Cause::LeftOut, 0, (left_out > 0).then(unread));
-        let shrunk = journal.chores.shrunk.last().filter(|it| now_ms.abs_diff(it.found_ms) < 8 * DAY_MS).map(|it| {
-let (files, date) = (human::count(it.files, "file"), human::date(it.before_ms));
-let text = format!("Your folders have {files} fewer than on {date}. If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
-Finding { text, patience_ms: 0, event_ms: it.found_ms }
-});
-        found.causes.insert(Cause::Shrunk, shrunk);
+        found.add_gaps(journal);
+        found.add_chores(&journal.chores, now_ms);
         let step = journal.has_failed_step.then_some("A step that follows the backup has failed.");
         found.set(Cause::Upkeep, 0, journal.chores.trouble().or(step).map(|what| format!("{what} {SEE}")));
         found
@@ -123,7 +129,7 @@ Finding { text, patience_ms: 0, event_ms: it.found_ms }
         let Some(reports) = &status.reports else { return };
         let (verdict, some_sleep) = (status.verdict_without_schedules(), reports.overview.stripes.silent > 0);
         let text = Vec::from_iter([verdict.text.clone()].into_iter().chain(verdict.advice.clone())).join(" ");
-        let is_by_absence = some_sleep && verdict == status.verdict_on_stored();
+        let is_by_absence = some_sleep && verdict == status.answer_on_stored();
         let patience = |otherwise| if is_by_absence { SLEEP_MS } else { otherwise };
         if verdict.answer == Answer::Unknown {
             self.set(Cause::Careful, SLEEP_MS, Some(text));
@@ -139,12 +145,20 @@ Finding { text, patience_ms: 0, event_ms: it.found_ms }
         let days = status.account().and_then(|account| account.days_left);
         let short = (days.is_some() || room <= size / 20).then(|| {
             let lasts = days.map(|days| format!(", or {}", human::count(days, "day"))).unwrap_or_default();
-            format!(
-                "About {} are left{lasts}. Give more space with 'potluck join --space', or keep less.",
-                human::size(room)
-            )
+            format!("About {} are left{lasts}. {MORE_ROOM}", human::size(room))
         });
-        self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
+        if !self.causes.contains_key(&Cause::Room) {
+            self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
+        }
+        let stopped = Vec::from_iter(status.club.iter().filter(|member| member.needs_a_call(status.now_ms)));
+        let names = Vec::from_iter(stopped.iter().map(|member| human::name(member.name.as_bytes()))).join(", ");
+        let text =
+            format!("No backup has been made for more than three days by: {names}. They have asked that you are told.");
+        let last_ms = stopped.iter().filter_map(|member| member.last_backup_ms).max();
+        // By a wrong clock everybody seems to have stopped.
+        if status.chores.true_ms.is_none() {
+            self.set_event(Cause::Friend, last_ms, last_ms.map(|_| text));
+        }
         let stale = "The machines or their addresses have changed. Print a new one: 'potluck vault sheet'.";
         self.set(Cause::Sheet, 0, status.is_sheet_stale.then(|| stale.into()));
         if let Some(guard) = &status.guard {

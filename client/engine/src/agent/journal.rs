@@ -1,11 +1,14 @@
 //! The agent's last runs. A run is noted before it begins, so that one which crashes counts too.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use super::AgentFile;
+use super::{AgentFile, Cause};
 use crate::exit::ExitCode;
 use crate::tasks::housekeeping::Chores;
 use crate::tasks::routine::{Done, StepKind};
+use crate::vault::gaps::Gaps;
 
 /// Most runs that are remembered.
 const RUNS: usize = 50;
@@ -29,6 +32,10 @@ pub struct Journal {
     pub has_failed_step: bool,
     /// How the housekeeping stands.
     pub chores: Chores,
+    /// What the last complete backup lacks: a copy of its record.
+    pub gaps: Gaps,
+    /// When the gaps of each cause last grew.
+    pub(super) grown_ms: BTreeMap<Cause, u64>,
 }
 
 /// One try to back up and to keep house.
@@ -44,6 +51,8 @@ pub struct Run {
     pub outcome: Outcome,
     /// Paths that could not be read.
     pub left_out: u64,
+    /// Why its backup has failed, as a sentence that names no file.
+    pub cause: Option<String>,
     /// Sentences on what it did and met. They may name files, so they never go into a notice.
     pub details: Vec<String>,
 }
@@ -66,6 +75,8 @@ pub enum Outcome {
     Unreached,
     /// A snapshot was made, but a folder or a disk was missing.
     Partial,
+    /// A snapshot was made, but some files had no room.
+    Crowded,
     /// It needs a person.
     Failed,
 }
@@ -75,9 +86,11 @@ impl Outcome {
     #[must_use]
     pub fn of(done: &[Done]) -> Self {
         let counts = |done: &&Done| matches!(done.step.kind, StepKind::Before | StepKind::Backup);
-        match done.iter().filter(counts).map(|done| done.ending).find(|ending| !ending.went_well()) {
+        let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.went_well());
+        match endings.min_by_key(|ending| ending.lacks_room() && !ending.lacks_root) {
             None if done.iter().any(|done| counts(&done)) => Self::Done,
             None => Self::PutOff,
+            Some(ending) if ending.lacks_room() && !ending.lacks_root => Self::Crowded,
             Some(ending) if ending.is_finished => Self::Partial,
             Some(ending) if ending.code == ExitCode::Interrupted => Self::PutOff,
             Some(ending) if matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy) => Self::Unreached,
@@ -85,10 +98,10 @@ impl Outcome {
         }
     }
 
-    /// Whether housekeeping may follow.
+    /// Whether thinning may follow.
     #[must_use]
     pub fn is_good(self) -> bool {
-        matches!(self, Self::Done | Self::Nothing)
+        matches!(self, Self::Done | Self::Nothing | Self::Crowded)
     }
 
     /// A sentence for the history.
@@ -101,6 +114,7 @@ impl Outcome {
             Self::PutOff => "The backup was put off.",
             Self::Unreached => "Too few machines could take the backup.",
             Self::Partial => "A folder or a disk was missing. The rest is backed up.",
+            Self::Crowded => "Some files had no room. The rest is backed up.",
             Self::Failed => "The backup has failed.",
         }
     }
@@ -132,6 +146,16 @@ impl Journal {
         }
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
         self.runs.push(Run { ended_ms: now_ms, outcome, left_out, ..run });
+    }
+
+    /// Notes the gaps of a backup that has come to its end.
+    pub fn note_gaps(&mut self, gaps: Gaps, now_ms: u64) {
+        for gap in gaps.grown_since(&self.gaps) {
+            // It must be later than the last, even by a wrong clock.
+            let grown_ms = self.grown_ms.entry(Cause::of_gap(gap.kind)).or_default();
+            *grown_ms = now_ms.max(grown_ms.saturating_add(1));
+        }
+        self.gaps = gaps;
     }
 
     /// Adds sentences to the last run.

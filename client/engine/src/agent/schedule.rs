@@ -88,7 +88,9 @@ impl Next {
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
             Outcome::PutOff => last_ms,
             // Each try with a missing disk makes a snapshot, so those keep to the schedule.
-            Outcome::Done | Outcome::Nothing | Outcome::Partial => slot_after(last_ms, zone, settings),
+            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded => {
+                slot_after(last_ms, zone, settings)
+            }
             Outcome::Unreached => retry(UNREACHED_RETRY_MS),
             Outcome::Failed | Outcome::Unfinished => retry(FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings)),
         };

@@ -35,6 +35,8 @@ pub struct Told {
     owes_relief: bool,
     /// The notices that have not been delivered: at most one for each cause and channel.
     pub outbox: Vec<Letter>,
+    /// Since when there are nodes for a spare copy of data that has none.
+    pub spreadable_ms: Option<u64>,
 }
 
 /// A cause that held at the last look.
@@ -63,7 +65,10 @@ impl Cause {
     /// A lesser cause may come and go, and is told no more often than its reminder. It does not hold back "all is
     /// well".
     fn is_lesser(self) -> bool {
-        matches!(self, Self::Room | Self::LeftOut | Self::Sheet | Self::Deleted | Self::Shrunk)
+        matches!(
+            self,
+            Self::Room | Self::LeftOut | Self::Sheet | Self::Deleted | Self::Shrunk | Self::Thinning | Self::Friend
+        )
     }
 
     fn reminder_ms(self) -> u64 {
@@ -83,7 +88,8 @@ impl Told {
             || [Cause::No, Cause::Careful].iter().any(|cause| self.open.get(cause).is_some_and(|open| !open.is_ripe));
         let age = now_ms.abs_diff(if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms });
         let has_backed_up = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
-        age >= SURVEY_MS || (is_unsure && (age >= RESURVEY_MS || has_backed_up))
+        let had_no_room = self.open.contains_key(&Cause::Room);
+        age >= SURVEY_MS || (is_unsure && age >= RESURVEY_MS) || ((is_unsure || had_no_room) && has_backed_up)
     }
 
     /// Notes that the cluster was asked, with this result.
@@ -110,6 +116,14 @@ impl Told {
     /// The causes that hold and have lasted, the worst first, each with its sentences.
     pub fn causes(&self) -> impl Iterator<Item = (Cause, &str)> {
         self.open.iter().filter(|(_, open)| open.is_ripe).map(|(cause, open)| (*cause, &open.text[..]))
+    }
+
+    /// Whether a cause holds, and its notice has gone out in at least one of the ways that are set up.
+    #[must_use]
+    pub fn has_told(&self, cause: Cause) -> bool {
+        let ways = self.targets.channels().into_iter().filter(|channel| *channel != Channel::Ping).count();
+        let waiting = self.outbox.iter().filter(|letter| letter.notice.cause == cause.words().0).count();
+        self.open.contains_key(&cause) && self.last.contains_key(&cause) && waiting < ways.max(1)
     }
 
     /// Takes a look in, and fills the outbox for these channels. `sender` names this machine.

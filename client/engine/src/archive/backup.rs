@@ -1,9 +1,12 @@
 //! Makes a snapshot of local files and folders.
 //!
-//! A new snapshot starts as a copy of its *parent*, the last one with the same host and paths. Files with unchanged
-//! metadata are not opened. Files that cannot be read keep their version from the parent. A backup that is stopped
-//! commits an incomplete snapshot, and the next backup resumes from it.
+//! A new snapshot starts as a copy of its *parent*, this device's last one of the same paths. Files with unchanged
+//! metadata are not opened. Files that cannot be read keep the device's last version, and the snapshot records them as
+//! gaps. A backup that is stopped commits an incomplete snapshot, and the next backup resumes from it.
 
+mod frozen;
+pub(crate) mod hosts;
+mod links;
 mod lock;
 mod parent;
 mod pass;
@@ -32,6 +35,7 @@ use crate::os::process::Wakefulness;
 use crate::session::{
     Committed, Draft, ListedSnapshot, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss,
 };
+use crate::vault::gaps::Gaps;
 use crate::vault::seal::ZSTD_LEVEL;
 use crate::vault::snapshot::Snapshot;
 
@@ -84,6 +88,8 @@ pub struct BackupStats {
     pub left_out: u64,
     /// A named path or a whole disk is among those left out.
     pub lacks_root: bool,
+    /// What the snapshot records as lacking. A dry run leaves it empty.
+    pub gaps: Gaps,
 }
 
 /// The result of a backup.
@@ -135,7 +141,7 @@ impl<'a> Backup<'a> {
         let (session, header, mut pass) = (self.session, self.header(), Pass::new(self, reporter));
         let kept = readable_snapshots(session, state, reporter).await?;
         let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = Related::of(session, state, &kept, &header);
+        pass.related = Related::of(session, state, &kept, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.stats.allocated, reporter).await;
@@ -191,9 +197,12 @@ impl<'a> Backup<'a> {
         let kept = readable_snapshots(session, writer.base(), reporter).await?;
         if self.options.time_ms.is_none() {
             header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
+            // Retention must not take the backup of a machine with a flat clock battery for an old one.
+            if let Some(ahead_ms @ ..0) = session.clock_error_ms().await {
+                header.after_ms = header.time_ms.saturating_add(ahead_ms.unsigned_abs());
+            }
         }
         let mut parent = find_parent(session, &kept, &header);
-        pass.related = Related::of(session, writer.base(), &kept, &header);
         if let (true, Some(last)) = (self.options.reread, &parent)
             && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
         {
@@ -202,10 +211,12 @@ impl<'a> Backup<'a> {
         }
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
+        pass.related = Related::of(session, writer.base(), &kept, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         if !self.options.reread {
             writer.avoid_lost(pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
+        pass.earlier_gaps = session.gaps(writer.base(), &parent).await;
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
         let reader = session.reader(&writer.base().at(&parent)).with_catalog();
@@ -231,6 +242,7 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
+            self.options.host.iter().for_each(|host| hosts::note(session, host));
         }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
     }

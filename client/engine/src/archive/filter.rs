@@ -1,4 +1,4 @@
-//! What a backup excludes.
+//! What a backup excludes, and where it reads.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::local::begins;
 use super::patterns::Patterns;
-use crate::os::NameBytes;
-use crate::os::mount_table;
+use crate::os::metadata::lstat;
+use crate::os::{FileIdentity, NameBytes, mount_table};
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
@@ -45,9 +45,28 @@ pub(super) struct Filter {
     pub(super) excludes: Excludes,
     /// The named paths that lie inside other named paths.
     pub(super) nested: HashSet<PathBuf>,
+    pub(super) images: Vec<Image>,
+}
+
+/// A snapshot that a file system has made of a folder. The backup reads it in the folder's place.
+#[derive(Debug)]
+pub(super) struct Image {
+    pub(super) folder: PathBuf,
+    /// The folder's file system. The image lacks other ones that are mounted inside, so those are read as they are.
+    pub(super) device: u64,
+    pub(super) place: PathBuf,
 }
 
 impl Filter {
+    /// The place of a path in an image, and the file system that it stands for.
+    pub(super) fn in_image(&self, path: &Path) -> Option<(PathBuf, u64)> {
+        self.images.iter().find_map(|Image { folder, device, place }| {
+            let inside = path.strip_prefix(folder).ok()?;
+            let nearest = path.ancestors().find_map(|above| lstat(above).ok())?;
+            (nearest.dev() == *device).then(|| (place.join(inside), *device))
+        })
+    }
+
     /// The marker file, if any, that excludes the rest of a folder.
     pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);

@@ -70,7 +70,7 @@ pub enum Event<'a> {
     ParentDamaged { files: u64 },
     /// This file is unchanged, but the cluster has lost some of its data. The job reads it again.
     Lost { path: &'a Path, nth: u64 },
-    /// This file changed while it was read. It was stored as read.
+    /// This file changed each time that it was read. It was stored as it was read last.
     ChangedWhileRead(&'a Path),
     /// Other programs keep this many `files` locked, as at the last backup. The file `list` names them.
     StillInUse { files: u64, list: &'a Path },

@@ -5,6 +5,7 @@
 
 mod files;
 mod finished;
+mod logs;
 mod metadata;
 mod places;
 mod rounds;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self};
 use std::path::{Path, PathBuf};
 
+use super::databases::path_of;
 use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
@@ -15,7 +16,7 @@ use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Found {
     pub path: PathBuf,
     /// In a backup, the path without its leading slash; a folder's ends in one. In a copy, relative to the start.
@@ -29,9 +30,22 @@ pub struct Found {
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
     pub(super) origin: Option<Origin>,
+    /// Its place in a snapshot of the file system, if the backup reads from one.
+    in_image: Option<PathBuf>,
 }
 
 impl Found {
+    /// Where it is read.
+    pub(super) fn place(&self) -> &Path {
+        self.in_image.as_deref().unwrap_or(&self.path)
+    }
+
+    /// The file whose name has this ending added. It still has this file's metadata.
+    pub(super) fn beside(&self, ending: &str) -> Self {
+        let (path, in_image) = (path_of(&self.path, ending), self.in_image.as_deref().map(|it| path_of(it, ending)));
+        Self { path, in_image, key: [&self.key, ending.as_bytes()].concat(), ..self.clone() }
+    }
+
     /// The length in bytes of a regular file, and 0 for anything else.
     pub fn size(&self) -> u64 {
         if self.metadata.is_file() && !self.metadata.is_placeholder() { self.metadata.len() } else { 0 }
@@ -141,21 +155,23 @@ impl<'a> Walk<'a> {
         next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    fn visit(&mut self, next: &Next) -> io::Result<Stat> {
-        let is_copy = matches!(self.rules, Rules::Copy(_));
-        let metadata = if is_copy && next.origin.is_none() { stat(&next.path) } else { lstat(&next.path) }?;
+    /// Also returns the number of the path's own file system.
+    fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<(Stat, u64)> {
+        let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
+        let metadata = if is_copy && next.origin.is_none() { stat(place) } else { lstat(place) }?;
+        let device = in_image.map_or(metadata.dev(), |(_, device)| *device);
         if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
             return Err(io::Error::other("its kind changed during the backup"));
         }
-        if metadata.is_dir() && self.enters(next, metadata.dev()) {
-            let children = self.children(next, metadata.dev())?;
+        if metadata.is_dir() && self.enters(next, device) {
+            let children = self.children(next, place, device)?;
             self.stack.extend(children);
         }
-        Ok(metadata)
+        Ok((metadata, device))
     }
 
-    fn children(&mut self, folder: &Next, device: u64) -> io::Result<Vec<Next>> {
-        let entries = files::list(&folder.path)?.map(|entry| {
+    fn children(&mut self, folder: &Next, place: &Path, device: u64) -> io::Result<Vec<Next>> {
+        let entries = files::list(place)?.map(|entry| {
             let entry = entry?;
             // An error with one entry shows up when that entry is visited.
             Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
@@ -219,8 +235,13 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let next = self.stack.pop()?;
-            let metadata = match self.visit(&next) {
-                Ok(metadata) => metadata,
+            let in_image = match self.rules {
+                Rules::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
+                Rules::Backup(filter) => filter.in_image(&next.path),
+                Rules::Copy(_) => None,
+            };
+            let (metadata, device) = match self.visit(&next, in_image.as_ref()) {
+                Ok(visited) => visited,
                 Err(error) if self.vanished.has(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) => {
                     continue;
                 }
@@ -237,10 +258,11 @@ impl Iterator for Walk<'_> {
             }
             let Next { path, key, origin, inside } = next;
             let mounted = metadata.is_dir()
-                && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != metadata.dev())
+                && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device)
                 && !is_subvolume(&path);
             let named = inside && (origin.is_none() || self.is_named_too(&path));
-            return Some(Ok(Found { path, key, metadata, mounted, named, above: !inside, origin }));
+            let in_image = in_image.map(|(place, _)| place);
+            return Some(Ok(Found { path, key, metadata, mounted, named, above: !inside, origin, in_image }));
         }
     }
 }

@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
-    pub(super) async fn ask_holders(&self, request: request::Kind, deadline: Duration) -> Vec<(NodeId, reply::Kind)> {
+    pub(crate) async fn ask_holders(&self, request: request::Kind, deadline: Duration) -> Vec<(NodeId, reply::Kind)> {
         let view = self.members().view();
         let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
         stream::iter(nodes)

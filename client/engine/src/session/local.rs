@@ -1,6 +1,7 @@
 //! What a device keeps on its own disk: its keys and settings, a catalog of its vault, and a cache of file contents.
 
 pub(super) mod catalog;
+pub(super) mod choices;
 pub(super) mod disk_cache;
 pub mod home;
 pub(super) mod previews;

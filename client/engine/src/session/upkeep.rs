@@ -4,6 +4,7 @@ pub(super) mod charter;
 pub(super) mod checking;
 pub(super) mod devices;
 pub(in crate::session) mod ending;
+mod last_backups;
 pub(super) mod losses;
 pub(super) mod lost_state;
 mod needs;

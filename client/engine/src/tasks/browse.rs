@@ -14,7 +14,7 @@ use potluck_proto::text;
 pub use self::put_back::{Placing, PutBack};
 use super::Unobserved;
 use crate::archive::{Unlisted, readable_snapshots};
-use crate::session::{ListedSnapshot, Reader, Session, SessionError};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 use crate::vault::tree::Sieve;
@@ -48,13 +48,22 @@ impl Source {
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
-        let of = |kept: ListedSnapshot| {
-            let reader = session.reader(&state.at(&kept.snapshot));
-            Self { id: kept.id.clone(), time_ms: kept.snapshot.time_ms, reader, snapshot: Some(kept) }
-        };
+        let of = |kept| Self::of(session, &state, kept);
         let present =
             || Self { id: PRESENT.into(), time_ms: state.committed_ms, snapshot: None, reader: session.reader(&state) };
         Ok(listed.into_iter().rev().map(of).chain((state.files > 0).then(present)).collect())
+    }
+
+    /// The forgotten snapshots that the nodes keep until the vault's delay is over, the newest first.
+    pub async fn forgotten(session: &Session) -> Result<Vec<Self>, SessionError> {
+        let (state, past) = tokio::join!(session.state(), session.past());
+        let state = state?;
+        Ok(past.forgotten(&state).await?.into_iter().rev().map(|kept| Self::of(session, &state, kept)).collect())
+    }
+
+    fn of(session: &Session, state: &State, kept: ListedSnapshot) -> Self {
+        let reader = session.reader(&state.at(&kept.snapshot));
+        Self { id: kept.id.clone(), time_ms: kept.snapshot.time_ms, reader, snapshot: Some(kept) }
     }
 
     /// The machine whose files these are; `None` for the vault's own files.

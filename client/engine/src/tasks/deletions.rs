@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::charter::DEFAULT_DELAY;
 use serde::Serialize;
 
-use crate::session::{ListedSnapshot, Moment, Past, Session, SessionError, State};
+use crate::session::{Choices, ListedSnapshot, Moment, Past, Session, SessionError, State};
 use crate::{dates, human};
 
 /// Commits that are compared: the last of each day, and so many of the newest and of the longest lasting.
@@ -137,17 +137,18 @@ async fn complete(session: &Session, state: &State) -> Result<Vec<ListedSnapshot
 }
 
 /// The lost files, and the rewritten among them. One that has only moved is not lost. An unreadable part is rewritten.
+/// Rotating folders do not count.
 async fn lost_files(session: &Session, before: &State, after: &State) -> Result<(u64, u64), SessionError> {
     if before.files == 0 {
         return Ok((0, 0));
     }
     let (before, after) = (session.reader(before), session.reader(after));
     let (mut differences, mut balance, mut unread) = (before.differences(&after), BTreeMap::<_, i64>::new(), 0_u64);
-    let (mut lost, mut changed) = (0, 0);
+    let (mut lost, mut changed, choices) = (0, 0, Choices::of(session.folder()));
     while lost < MANY {
         let difference = match differences.next().await {
             Ok(None) => break,
-            Ok(Some(difference)) if !difference.key.ends_with(b"/") => difference,
+            Ok(Some(difference)) if !difference.key.ends_with(b"/") && !choices.rotates(&difference.key) => difference,
             Ok(Some(_)) => continue,
             Err(error @ SessionError::Read(_)) if !session.cluster().silent().is_empty() => return Err(error),
             Err(error) => {

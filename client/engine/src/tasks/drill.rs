@@ -109,7 +109,7 @@ impl Drill {
             let restore = Restore { session, reader: &self.reader, home, options, reporter: observer };
             // The copy must be readable, whatever the original's mode is.
             match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, place).await {
-                Ok(stats) if stats.files == 1 => fetching += begun.elapsed(),
+                Ok(stats) if stats.files > 0 => fetching += begun.elapsed(),
                 Err(error) if error.is_disk_full() => return Err(TaskError::NoScratchRoom(error.into())),
                 failed => {
                     observer.notice(Notice::NotRestored { key, why: failed.err() });

@@ -2,7 +2,7 @@
 //!
 //! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::json::entry_object;
 use super::selection::SnapshotFilter;
 use super::{Observer, TaskError};
 use crate::archive::{Patterns, Unlisted, readable_snapshots};
-use crate::session::{Session, SessionError, State};
+use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
 
@@ -29,6 +29,8 @@ pub struct Match {
     pub entry: Entry,
     /// For an earlier version of a present file: a time at which the vault had it, in milliseconds since 1970.
     pub at_ms: Option<u64>,
+    /// Its snapshots have been forgotten, and the nodes keep them only until the vault's delay is over.
+    pub forgotten: bool,
     row: Arc<[String]>,
     states: Range<usize>,
 }
@@ -45,6 +47,9 @@ impl Serialize for Match {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut value = entry_object(&self.key, &self.entry, None);
         value["snapshots"] = self.snapshots().into();
+        if self.forgotten {
+            value["forgotten"] = true.into();
+        }
         if let Some(ms) = self.at_ms {
             value["at_ms"] = ms.into();
         }
@@ -59,6 +64,16 @@ struct Row {
     ids: Arc<[String]>,
 }
 
+fn rows_of(state: &State, listed: &[ListedSnapshot]) -> Vec<Row> {
+    let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
+    for one in listed {
+        let (states, ids) = series.entry((&one.snapshot.host, &one.snapshot.paths)).or_default();
+        states.push(state.at(&one.snapshot));
+        ids.push(one.id.clone());
+    }
+    series.into_values().map(|(states, ids)| Row { states, ids: ids.into() }).collect()
+}
+
 /// The matches by path and time, and the parts that could not be read. The present files count only without a filter.
 pub async fn find(
     session: &Session,
@@ -68,15 +83,9 @@ pub async fn find(
     observer: &dyn Observer,
 ) -> Result<(Vec<Match>, Unlisted), TaskError> {
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
-    let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
-    for one in &listed {
-        let (states, ids) = series.entry((&one.snapshot.host, &one.snapshot.paths)).or_default();
-        states.push(state.at(&one.snapshot));
-        ids.push(one.id.clone());
-    }
-    let mut rows: Vec<Row> = series.into_values().map(|(states, ids)| Row { states, ids: ids.into() }).collect();
+    let (mut rows, past) = (rows_of(state, &listed), session.past().await);
     if filter.is_any() {
-        let mut states = session.past().await.versions().await;
+        let mut states = past.versions().await;
         states.push(state.clone());
         rows.push(Row { states, ids: Arc::default() });
     }
@@ -86,6 +95,13 @@ pub async fn find(
         patterns.resolve();
     }
     let (mut found, unlisted) = search_all(session, &nothing, &rows, patterns).await?;
+    // Nobody has lost what cannot be read of a forgotten snapshot.
+    let forgotten = rows_of(state, &filter.among(&past.forgotten(state).await?).unwrap_or_default());
+    let (mut more, _) = search_all(session, &nothing, &forgotten, patterns).await?;
+    let version = |one: &Match| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
+    let known = HashSet::<_>::from_iter(found.iter().filter(|_| !more.is_empty()).map(version));
+    more.retain(|one| !known.contains(&version(one)));
+    found.extend(more.into_iter().map(|one| Match { forgotten: true, ..one }).take(FOUND_LIMIT - found.len()));
     found.sort_by(|left, right| (&left.key, left.entry.mtime_ns).cmp(&(&right.key, right.entry.mtime_ns)));
     Ok((found, unlisted))
 }
@@ -128,7 +144,7 @@ async fn search(
         if found.len() < FOUND_LIMIT {
             let at_ms =
                 (row.ids.is_empty() && states.end < row.states.len()).then(|| row.states[states.end - 1].committed_ms);
-            found.push(Match { key, entry, at_ms, row: row.ids.clone(), states });
+            found.push(Match { key, entry, at_ms, forgotten: false, row: row.ids.clone(), states });
         }
     };
     let mut before = session.reader(nothing);

@@ -1,22 +1,24 @@
-//! What follows a good backup when nobody looks: a snapshot of the present files, thinning, a prune and a sample.
+//! What follows a backup when nobody looks: a look for losses, a sample, thinning and a prune.
 //!
 //! It forgets only snapshots like those that this run has made, and never gives up a loss.
 
-use std::collections::BTreeSet;
+mod losses;
+mod thinning;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use potluck_proto::id::DeviceId;
 use serde::{Deserialize, Serialize};
 
-use super::forget::{GroupBy, sorted_out};
+use self::thinning::{Thinning, VANISHED_MS};
 use super::prune::{Prune, PruneOptions};
-use super::retention::Policy;
 use super::{Observer, TaskError, check};
 use crate::exit::ExitCode;
 use crate::human;
-use crate::session::{Draft, ListedSnapshot, Portion, Progress, Session};
+use crate::session::{Choices, Draft, ListedSnapshot, Portion, Progress, Quota, Session, State, Writer};
+use crate::vault::gaps::is_within;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
 
 const DAY_MS: u64 = 86_400_000;
@@ -25,16 +27,18 @@ const DAY_MS: u64 = 86_400_000;
 const DAILY_MS: u64 = DAY_MS * 5 / 6;
 const WEEKLY_MS: u64 = 6 * DAY_MS + DAILY_MS;
 
-/// Snapshots stay at least so long, and at most one in so many goes in a day. A wrong rule then shows before it has
-/// taken much, and thinning never looks like a thief's work.
-const YOUNG_MS: u64 = 2 * DAY_MS;
-const GENTLY: usize = 5;
+/// Most large losses that are remembered, and most backups that one run compares.
+const LOSSES: usize = 90;
+const COMPARED: usize = 5;
 
-/// If a backup lacks a quarter of the files, and at least so many, the one before it is spared for this time. So many
-/// are spared at most.
-const MANY_FILES: u64 = 100;
-const SPARED_MS: u64 = 90 * DAY_MS;
-const SPARED: usize = 90;
+/// The days between the warning that vanished files will go early, and the first that does.
+pub(crate) const WARNING_DAYS: u64 = 3;
+
+/// The days from which the usual growth is taken.
+const GROWTH_DAYS: usize = 7;
+
+/// The growth of so many days, and of the vault's delay, must fit. Otherwise room is short.
+const PLANNED_DAYS: u64 = 7 + WARNING_DAYS;
 
 /// A prune is worth it if it frees one byte in so many. Absent nodes hide waste, so there is one each month anyway.
 const WORTH: u64 = 10;
@@ -82,8 +86,17 @@ pub struct Chores {
     pub pruned_ms: u64,
     /// The last sample that was sound.
     pub sampled_ms: u64,
-    /// The recent backups that had far fewer files than the one before.
+    /// The large losses of the last 90 days.
     pub(crate) shrunk: Vec<Shrunk>,
+    /// The time of the last backup that was searched for one.
+    compared_ms: u64,
+    /// Since when room is short while vanished files take some, and when the member heard of that.
+    pub(crate) crowded_ms: Option<u64>,
+    warned_ms: Option<u64>,
+    /// The vault's bytes on the nodes on each of the last days, with the time.
+    sizes: Vec<(u64, u64)>,
+    /// The time of the last run by the other machines' clocks, if this machine's clock was wrong.
+    pub(crate) true_ms: Option<u64>,
     /// The last try of a sample.
     tried_ms: u64,
     /// When a prune was first weighed.
@@ -106,18 +119,16 @@ pub(crate) struct Shrunk {
     pub(crate) files: u64,
 }
 
-/// Snapshots of one kind are a series.
-fn kind(
-    ListedSnapshot { by, snapshot, .. }: &ListedSnapshot,
-) -> (Option<DeviceId>, Option<DeviceId>, Vec<Bytes>, Vec<String>) {
-    (*by, snapshot.device, snapshot.paths.clone(), snapshot.tags.clone())
+/// For example "3 files were".
+pub(crate) fn were(files: u64) -> String {
+    potluck_proto::human::many(files, "file was", "files were")
 }
 
 /// One run's housekeeping.
 pub struct Housekeeping<'a> {
     /// The vault, with a key that may delete if there is one.
     pub session: &'a Session,
-    /// The snapshots that this run's backups have made. All of those must have gone well.
+    /// The snapshots that this run's backups have made.
     pub made: &'a [String],
     /// When the run began.
     pub begun_ms: u64,
@@ -132,7 +143,10 @@ impl Chores {
     #[must_use]
     pub fn trouble(&self) -> Option<&'static str> {
         let damaged = self.damaged.map(|_| "Some data came back damaged: run 'potluck check --read-data'.");
-        damaged.or((self.failed.1 >= STUCK_DAYS).then_some("Thinning or checking has failed for two weeks."))
+        let clock = "This computer's clock differs from the other machines' by more than a day. Until it is set, no old backup is thinned out.";
+        damaged
+            .or(self.true_ms.map(|_| clock))
+            .or((self.failed.1 >= STUCK_DAYS).then_some("Thinning or checking has failed for two weeks."))
     }
 
     /// Notes that a run's chores begin. Save this at once: a run that is killed then counts as unfinished.
@@ -152,6 +166,28 @@ impl Chores {
         Some(now_ms.saturating_sub(self.advanced_ms?)).filter(|ms| *ms >= STALLED_MS)
     }
 
+    fn note_size(&mut self, bytes: u64, now_ms: u64) {
+        if self.sizes.last().is_none_or(|(ms, _)| now_ms.abs_diff(*ms) >= DAILY_MS) {
+            self.sizes.drain(..self.sizes.len().saturating_sub(GROWTH_DAYS));
+            self.sizes.push((now_ms, bytes));
+        }
+    }
+
+    /// By how many bytes on the nodes the vault grows on a usual day. A single large day does not count.
+    fn daily_growth(&self) -> u64 {
+        let per_day =
+            |two: &[(u64, u64)]| two[1].1.saturating_sub(two[0].1) / (two[1].0.abs_diff(two[0].0) / DAY_MS).max(1);
+        let mut days = Vec::from_iter(self.sizes.windows(2).map(per_day));
+        days.resize(GROWTH_DAYS, 0);
+        days.sort_unstable();
+        days[GROWTH_DAYS / 2]
+    }
+
+    /// Notes that the member has heard that vanished files will go early.
+    pub fn note_warning(&mut self, now_ms: u64) {
+        self.warned_ms = self.crowded_ms.and(self.warned_ms.or(Some(now_ms)));
+    }
+
     /// Notes whether a run's chores have all gone well.
     pub fn note(&mut self, went_well: bool, now_ms: u64) {
         let (day, (last, days)) = (now_ms / DAY_MS, self.failed);
@@ -160,8 +196,13 @@ impl Chores {
 }
 
 impl Housekeeping<'_> {
-    /// Does the chores that are due, and returns a sentence for each.
+    /// Does the chores that are due after backups that have all gone well, and returns a sentence for each.
     pub async fn run(&self, chores: &mut Chores) -> Vec<String> {
+        self.run_after(true, chores).await
+    }
+
+    /// The same after any backup. Unless that `is_good`, the old snapshots may be the only copy, and all stay.
+    pub async fn run_after(&self, is_good: bool, chores: &mut Chores) -> Vec<String> {
         chores.begin(self.begun_ms);
         let mut results = vec![("The backup was not compared with the last", Box::pin(self.compare(chores)).await)];
         if self.is_due(chores.sampled_ms, WEEKLY_MS) && self.is_due(chores.tried_ms, DAILY_MS) {
@@ -170,10 +211,11 @@ impl Housekeeping<'_> {
         }
         // While new data may be damaged, old snapshots are worth more than their space.
         if let Some(keep) = self.keep.filter(|_| self.session.may_remove().is_ok() && chores.damaged.is_none()) {
-            if self.is_due(chores.thinned_ms, DAILY_MS) {
-                results.push(("Nothing was thinned out", Box::pin(self.thin(keep, chores)).await));
+            let is_crowded = Box::pin(self.is_crowded(chores)).await;
+            if is_good && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
+                results.push(("Nothing was thinned out", Box::pin(self.thin(keep, chores, is_crowded)).await));
             }
-            results.push(("No space was freed", Box::pin(self.prune(chores)).await));
+            results.push(("No space was freed", Box::pin(self.prune(chores, is_crowded)).await));
         }
         let are_finished = results.iter().all(|(_, result)| result.is_ok());
         chores.note(are_finished && !self.is_due(chores.sampled_ms, WEEKLY_MS), self.begun_ms);
@@ -188,21 +230,90 @@ impl Housekeeping<'_> {
     }
 
     async fn compare(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
-        chores.shrunk.retain(|it| !self.is_due(it.found_ms, SPARED_MS));
-        let all = self.session.snapshots(&self.session.state().await?).await?;
-        let count = |kept: &ListedSnapshot| kept.snapshot.files.as_ref().map_or(0, |root| root.count);
-        let mut said = None;
-        for (at, new) in all.iter().enumerate().filter(|(_, kept)| self.made.contains(&kept.id)) {
-            let Some(old) = all[..at].iter().rfind(|old| old.snapshot.complete && kind(old) == kind(new)) else {
-                continue;
-            };
-            let files = count(old).saturating_sub(count(new));
-            if files >= MANY_FILES.max(count(old) / 4) && chores.shrunk.len() < SPARED {
-                chores.shrunk.push(Shrunk { found_ms: self.begun_ms, before_ms: old.snapshot.time_ms, files });
-                said = Some(format!("It has {} fewer than the one before.", human::count(files, "file")));
+        let (session, state) = (self.session, self.session.state().await?);
+        let error_ms = session.clock_error_ms().await;
+        let now_ms = self.begun_ms.saturating_add_signed(error_ms.unwrap_or(0).saturating_neg());
+        chores.true_ms = error_ms.map(|_| now_ms);
+        chores.shrunk.retain(|it| now_ms < it.found_ms.saturating_add(VANISHED_MS));
+        let all = session.snapshots(&state).await?;
+        let Some(last) = all.iter().rfind(|kept| self.made.contains(&kept.id) && kept.snapshot.complete) else {
+            return Ok(None);
+        };
+        session.exchange_last_backups(Some(now_ms)).await;
+        let is_like = |kept: &&ListedSnapshot| {
+            let (own, other) = (&last.snapshot, &kept.snapshot);
+            other.complete
+                && kept.by == last.by
+                && other.device == own.device
+                && (own.device.is_some() || other.host == own.host)
+        };
+        // One that a fast clock has dated is not the newest.
+        let is_in_order = |kept: &&ListedSnapshot| self.made.contains(&kept.id) || !kept.snapshot.is_ahead(now_ms);
+        let mut own = Vec::from_iter(all.iter().filter(is_like).filter(is_in_order));
+        own.sort_by_key(|kept| (self.made.contains(&kept.id), kept.snapshot.made_ms(now_ms)));
+        // A backup that a person has started, or whose run was killed, has not been compared yet.
+        let is_new = |kept: &ListedSnapshot| {
+            self.made.contains(&kept.id) || (1..kept.snapshot.made_ms(now_ms)).contains(&chores.compared_ms)
+        };
+        let new = Vec::from_iter((0..own.len()).filter(|at| is_new(own[*at])).rev().take(COMPARED));
+        let mut lost = 0;
+        for at in new.into_iter().rev() {
+            for (before_ms, files) in self.losses(&state, &own[..at], own[at]).await? {
+                if chores.shrunk.iter().all(|known| known.before_ms != before_ms) {
+                    chores.shrunk.push(Shrunk { found_ms: now_ms, before_ms, files });
+                    lost += files;
+                }
             }
         }
-        Ok(said)
+        chores.shrunk.drain(..chores.shrunk.len().saturating_sub(LOSSES));
+        chores.compared_ms =
+            last.snapshot.made_ms(now_ms).min(now_ms.saturating_add(session.now_ms().saturating_sub(self.begun_ms)));
+        Ok((lost > 0).then(|| format!("Since the backup before, {} deleted or rewritten.", were(lost))))
+    }
+
+    /// The large losses of a backup, each with the time of the snapshot that still has the files. Each folder is
+    /// compared with the last of the `earlier` snapshots that had it.
+    async fn losses(
+        &self,
+        state: &State,
+        earlier: &[&ListedSnapshot],
+        new: &ListedSnapshot,
+    ) -> Result<Vec<(u64, u64)>, TaskError> {
+        let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
+        for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/")) {
+            let covers = |path: &Bytes| is_within(&String::from_utf8_lossy(folder), &String::from_utf8_lossy(path));
+            let mut having = (0..earlier.len()).rev().filter(|at| earlier[*at].snapshot.paths.iter().any(covers));
+            if let Some(older) = having.next() {
+                groups.entry((older, having.next())).or_default().push(folder.clone());
+            }
+        }
+        let (reader, mut losses) =
+            (|kept: &ListedSnapshot| self.session.reader(&state.at(&kept.snapshot)).with_catalog(), Vec::new());
+        for ((older, before), folders) in groups {
+            let row = (before.map(|at| reader(earlier[at])), reader(earlier[older]), reader(new));
+            let files = losses::large_loss(self.session, (row.0.as_ref(), &row.1, &row.2), &folders).await?;
+            losses.extend((files > 0).then_some((earlier[older].snapshot.time_ms, files)));
+        }
+        Ok(losses)
+    }
+
+    /// Whether the usual growth would use up the room before space that is freed today comes back.
+    async fn is_crowded(&self, chores: &mut Chores) -> bool {
+        let (session, scheme) = (self.session, self.session.scheme());
+        if let Some(bytes) = session.on_nodes().await {
+            chores.note_size(bytes, self.begun_ms);
+        }
+        let days = session.guard().delay.as_millis() as u64 / DAY_MS + PLANNED_DAYS;
+        let in_files = |bytes| Quota { limit: bytes, used: 0 }.room(scheme);
+        let growth = in_files(chores.daily_growth().saturating_mul(days));
+        let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+        match session.quota().await {
+            Some(quota) => {
+                let soon = Quota { used: quota.used.saturating_sub(waiting), ..quota };
+                soon.room(scheme) < growth.max(2 * quota.reserve(scheme))
+            }
+            None => session.room_for_puts(None).saturating_add(in_files(waiting)) < growth,
+        }
     }
 
     async fn sample(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
@@ -228,66 +339,86 @@ impl Housekeeping<'_> {
     }
 
     /// Also takes a snapshot of the present files, if they have changed.
-    async fn thin(&self, keep: Keep, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+    async fn thin(&self, keep: Keep, chores: &mut Chores, is_crowded: bool) -> Result<Option<String>, TaskError> {
         let (session, mut writer) = (self.session, self.session.writer().await?);
         let state = writer.settle().await?.clone();
         let all = session.snapshots(&state).await?;
-        let gone = self.to_forget(&all, keep, &chores.shrunk)?;
-        let mut said = Vec::from_iter(
-            (!gone.is_empty()).then(|| format!("Thinned out {}.", human::count(gone.len() as u64, "old backup"))),
-        );
-        let last = all.iter().rfind(|kept| kept.snapshot.is_of_present_files() && kept.by.is_none());
-        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |kept| &kept.snapshot)));
-        if state.files > 0 && before.differences(&session.reader(&state)).next().await?.is_some() {
-            // It is dated before the backup, because a released program takes the newest snapshot for "latest".
-            let about = Snapshot {
-                files: state.root.clone(),
-                time_ms: self.begun_ms.saturating_sub(1),
-                host: session.host().into(),
-                device: Some(session.device()),
-                paths: vec![PRESENT_FILES.into()],
-                complete: true,
-                ..Snapshot::default()
-            };
-            writer.keep(&mut Draft::after(Some(&about)), about, None).await?;
+        let needs_room = is_crowded && chores.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.begun_ms);
+        let promised = chores.shrunk.iter().map(|it| it.before_ms).collect();
+        let thinned = Thinning { session, state: &state, keep, promised, needs_room }.plan(&all, self.made).await?;
+        let is_at_stake = is_crowded && (thinned.has_vanished_files || chores.crowded_ms.is_some());
+        chores.crowded_ms = is_at_stake.then(|| chores.crowded_ms.unwrap_or(self.begun_ms));
+        chores.warned_ms.take_if(|_| !is_at_stake);
+        let count = human::count(thinned.gone.len() as u64, "old backup");
+        let early =
+            if needs_room && thinned.has_vanished_files { ", some with deleted files, as room is short" } else { "" };
+        let mut said = Vec::from_iter((!thinned.gone.is_empty()).then(|| format!("Thinned out {count}{early}.")));
+        if self.keep_present_files(&mut writer, &state, &all).await? {
             said.push("Took a snapshot of the present files.".into());
         }
         if !said.is_empty() {
-            writer.forget(gone).await?;
+            writer.forget(thinned.gone).await?;
             writer.commit().await?;
         }
         chores.thinned_ms = self.begun_ms;
         Ok((!said.is_empty()).then(|| said.join(" ")))
     }
 
-    fn to_forget(&self, all: &[ListedSnapshot], keep: Keep, spared: &[Shrunk]) -> Result<Vec<Bytes>, TaskError> {
-        let mut kinds = BTreeSet::from_iter(all.iter().filter(|kept| self.made.contains(&kept.id)).map(kind));
-        kinds.insert((None, Some(self.session.device()), vec![PRESENT_FILES.into()], Vec::new()));
-        let own = Vec::from_iter(all.iter().filter(|kept| kept.snapshot.complete && kinds.contains(&kind(kept))));
-        let [keep_daily, keep_weekly, keep_monthly, keep_yearly] =
-            [keep.days, keep.weeks, keep.months, keep.years].map(|count| Some(count.into()));
-        let policy =
-            Policy { keep_last: Some(1), keep_daily, keep_weekly, keep_monthly, keep_yearly, ..Policy::default() };
-        let (mut sorted, _) =
-            sorted_out(&own, &policy, &[GroupBy::Host, GroupBy::Paths, GroupBy::Tags], self.session.now_ms())?;
-        sorted.retain(|(kept, why)| why.is_empty() && kept.snapshot.time_ms.saturating_add(YOUNG_MS) < self.begun_ms);
-        sorted.retain(|(kept, _)| spared.iter().all(|it| it.before_ms != kept.snapshot.time_ms));
-        sorted.sort_by_key(|(kept, _)| kept.snapshot.time_ms);
-        Ok(sorted.into_iter().take(own.len() / GENTLY).map(|(kept, _)| kept.key.clone()).collect())
+    /// Returns false if nothing has changed since the last such snapshot. Rotating folders are left out.
+    async fn keep_present_files(
+        &self,
+        writer: &mut Writer,
+        state: &State,
+        all: &[ListedSnapshot],
+    ) -> Result<bool, TaskError> {
+        let (session, choices) = (self.session, Choices::of(self.session.folder()));
+        let last = all.iter().rfind(|kept| kept.snapshot.is_of_present_files() && kept.by.is_none());
+        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |kept| &kept.snapshot)));
+        let (present, mut has_changed) = (session.reader(state), false);
+        let mut differences = before.differences(&present);
+        while state.files > 0
+            && !has_changed
+            && let Some(difference) = differences.next().await?
+        {
+            has_changed = !choices.rotates(&difference.key);
+        }
+        if !has_changed {
+            return Ok(false);
+        }
+        // It is dated before the backup, because a released program takes the newest snapshot for "latest".
+        let about = Snapshot {
+            files: state.root.clone(),
+            time_ms: self.begun_ms.saturating_sub(1),
+            host: session.host().into(),
+            device: Some(session.device()),
+            paths: vec![PRESENT_FILES.into()],
+            complete: true,
+            ..Snapshot::default()
+        };
+        let mut draft = Draft::after(Some(&about));
+        for folder in choices.rotating.iter().filter(|folder| !folder.is_empty()) {
+            let mut scan = present.scan(folder.clone().into());
+            while let Some((key, _)) = scan.next().await? {
+                writer.draw(&mut draft, key, None).await?;
+            }
+        }
+        writer.keep(&mut draft, about, None).await?;
+        Ok(true)
     }
 
-    /// There is a plan each week, and after the vault has grown by half. A prune that is interrupted stays due.
-    async fn prune(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+    /// There is a plan each week, after the vault has grown by half, and each day while room is short. A prune that is
+    /// interrupted stays due.
+    async fn prune(&self, chores: &mut Chores, is_crowded: bool) -> Result<Option<String>, TaskError> {
         let (session, (weighed_ms, weight)) = (self.session, chores.weighed);
         let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
         let bytes = session.on_nodes().await.unwrap_or(0).saturating_sub(waiting);
-        if !self.is_due(weighed_ms, if bytes / 3 > weight / 2 { DAILY_MS } else { WEEKLY_MS }) {
+        if !self.is_due(weighed_ms, if is_crowded || bytes / 3 > weight / 2 { DAILY_MS } else { WEEKLY_MS }) {
             return Ok(None);
         }
         let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
         let (needed, freed) = (prune.planned().on_nodes, prune.planned().freed);
         let waste = bytes.saturating_sub(needed).saturating_add(freed);
-        let is_worth_it = waste > bytes / WORTH
+        let is_worth_it = waste > bytes / if is_crowded { 10 * WORTH } else { WORTH }
             || self.is_due(chores.pruned_ms.max(*chores.first_ms.get_or_insert(self.begun_ms)), PRUNE_MS);
         if is_worth_it {
             let progress = Arc::<Progress>::default();
@@ -300,6 +431,9 @@ impl Housekeeping<'_> {
             chores.pruned_ms = self.begun_ms;
         }
         chores.weighed = (self.begun_ms, needed);
-        Ok(is_worth_it.then(|| format!("Released about {} that no backup needs any more.", human::size(waste))))
+        let back_ms =
+            Some(session.guard().delay.as_millis() as u64).filter(|ms| *ms > 0).map(|ms| session.now_ms() + ms);
+        let back = back_ms.map(|ms| format!(" That room returns on {}.", human::date(ms))).unwrap_or_default();
+        Ok(is_worth_it.then(|| format!("Released about {} that no backup needs any more.{back}", human::size(waste))))
     }
 }

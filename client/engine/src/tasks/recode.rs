@@ -64,7 +64,7 @@ impl<'a> Recode<'a> {
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
         let budget = match session.weakest_known().m() {
-            0 => session.room_to_move().await,
+            0 => session.room_to_move(session.growth_in_one_delay(state).await).await,
             _ => session.room_to_recode().await,
         };
         if budget == 0 || session.scheme_for_now() != session.scheme() {

@@ -9,9 +9,10 @@ use std::fmt;
 use std::time::Duration;
 
 pub use self::record::{Failure, News, Record, RecordError};
-pub use self::spreading::{nightly_vault, to_spread};
+pub use self::spreading::{awaits_friends, nightly_vault, to_spread};
 use crate::archive::BackedUp;
 use crate::exit::ExitCode;
+use crate::vault::gaps::GapKind;
 
 /// The first and the longest delay before a retry.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
@@ -90,11 +91,16 @@ impl Ending {
         Self { is_finished: matches!(code, ExitCode::Success | ExitCode::LeftOut), ..Self::of_error(code) }
     }
 
-    /// A backup that has made a snapshot. If that is incomplete, the backup counts as interrupted.
+    /// A backup that has made a snapshot. If that is incomplete, the backup counts as interrupted. One that
+    /// had no room for some files is finished, and has the code of a full quota.
     #[must_use]
     pub fn of_backup(BackedUp { complete, stats, .. }: &BackedUp) -> Self {
-        let code = if *complete { ExitCode::of_left_out(stats.left_out) } else { ExitCode::Interrupted };
-        Self { lacks_root: stats.lacks_root, left_out: stats.left_out, ..Self::of(code) }
+        let code = match complete {
+            true if stats.gaps.open().any(|gap| gap.kind == GapKind::Room) => ExitCode::Fault,
+            true => ExitCode::of_left_out(stats.left_out),
+            false => ExitCode::Interrupted,
+        };
+        Self { code, is_finished: *complete, lacks_root: stats.lacks_root, left_out: stats.left_out }
     }
 
     /// A step that an error has cut short.
@@ -107,7 +113,13 @@ impl Ending {
     /// that is not mounted night after night needs a person.
     #[must_use]
     pub fn went_well(&self) -> bool {
-        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root)
+        self.code == ExitCode::Success || (self.is_finished && !self.lacks_root && !self.lacks_room())
+    }
+
+    /// Whether a backup has stored only what fits.
+    #[must_use]
+    pub fn lacks_room(&self) -> bool {
+        self.is_finished && self.code == ExitCode::Fault
     }
 }
 
@@ -159,7 +171,8 @@ impl Routine {
         if has_failed(StepKind::Before) {
             return Err(Halt::Unprepared);
         }
-        if kind != StepKind::Backup && has_failed(StepKind::Backup) {
+        let lacked_room = kind == StepKind::Forget && self.done.iter().any(|done| done.ending.lacks_room());
+        if lacked_room || (kind != StepKind::Backup && has_failed(StepKind::Backup)) {
             return Err(Halt::BackupFailed);
         }
         self.pause = FIRST_PAUSE;
@@ -223,6 +236,13 @@ mod tests {
         assert!(after(StepKind::Backup, Ending::of(ExitCode::LeftOut)).begin(StepKind::Forget).is_ok());
         let mut stopped = after(StepKind::Backup, Ending::of(ExitCode::Interrupted));
         assert_eq!(stopped.begin(StepKind::Backup), Err(Halt::Interrupted));
+    }
+
+    #[test]
+    fn nothing_is_forgotten_after_a_backup_that_lacked_room() {
+        let crowded = || after(StepKind::Backup, Ending { is_finished: true, ..Ending::of(ExitCode::Fault) });
+        assert_eq!(crowded().begin(StepKind::Forget), Err(Halt::BackupFailed));
+        assert!(crowded().begin(StepKind::Prune).is_ok());
     }
 
     #[test]

@@ -11,7 +11,8 @@ use super::{Notice, Observer, TaskError};
 use crate::archive::paths::{absolute, as_stored, composed, folded};
 use crate::human;
 use crate::os::NameBytes;
-use crate::session::{ListedSnapshot, Session, latest};
+use crate::session::{ListedSnapshot, Session, State, latest};
+use crate::vault::attributes::Attributes;
 use crate::vault::snapshot::Snapshot;
 
 /// Fewest digits that name a snapshot.
@@ -134,6 +135,25 @@ pub fn pick<'k>(
         observer.notice(Notice::ByGuest(picked));
     }
     Ok(picked)
+}
+
+/// The newest snapshot of the same device before `kept` in which a file held still while it was read.
+pub async fn last_quiet_version<'k>(
+    session: &Session,
+    state: &State,
+    (all, kept): (&'k [ListedSnapshot], &ListedSnapshot),
+    path: &str,
+) -> Option<&'k ListedSnapshot> {
+    let earlier = &all[..all.iter().position(|other| other.key == kept.key)?];
+    for older in
+        earlier.iter().rev().filter(|older| (older.by, older.snapshot.device) == (kept.by, kept.snapshot.device))
+    {
+        let found = session.reader(&state.at(&older.snapshot)).lookup(path).await;
+        if matches!(found, Ok(Some((_, entry))) if Attributes::doubt(&entry).is_none()) {
+            return Some(older);
+        }
+    }
+    None
 }
 
 /// Whether only its time keeps a snapshot from being the latest.

@@ -4,6 +4,8 @@
 //! found out hides no other. The advice names commands, because it is a part of the verdict, as the nodes' advice is.
 
 mod backups;
+pub(crate) mod club;
+mod computer;
 mod concerns;
 mod guard;
 mod reports;
@@ -19,6 +21,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub use self::backups::Backups;
+pub use self::computer::Computer;
 use self::concerns::Nightly;
 pub(crate) use self::concerns::OVERDUE_MS;
 pub use self::concerns::{Concern, ScheduledBackup};
@@ -55,6 +58,8 @@ pub struct Status {
     pub reports: Option<Reports>,
     /// `None` if the vault cannot be read.
     pub backups: Option<Backups>,
+    /// This computer's own backups. `None` if the vault cannot be read.
+    pub computer: Option<Computer>,
     /// The number of snapshots that were forgotten recently, if that is known.
     pub forgotten: Option<u64>,
     /// `None` until the vault is open.
@@ -63,6 +68,8 @@ pub struct Status {
     pub scheduled: Vec<ScheduledBackup>,
     /// Changes that were made in a mount do not reach the cluster.
     pub is_staging_stuck: bool,
+    /// The agent should run a gateway, and that does not listen.
+    pub is_gateway_down: bool,
     /// The agent thins the snapshots out. Set it before asking.
     pub is_thinned: bool,
     /// How long the search for signs of a thief may take, if no person waits for it. Set it before asking.
@@ -81,6 +88,7 @@ pub struct Status {
     concerns: Vec<Concern>,
     rolled_back: bool,
     pub(crate) is_sheet_stale: bool,
+    pub(crate) club: Vec<club::Member>,
 }
 
 impl Status {
@@ -101,7 +109,15 @@ impl Status {
         let read = waiting(observer, "the vault's newest state", read).await;
         let (mut guard, patience) = (Guarded::of(session), self.patience.unwrap_or(deadline.min(guard::DEADLINE)));
         if let Ok(Ok(state)) = &read {
-            tokio::join!(self.find_deletions(session, state), guard.search(session, state, patience));
+            let last = self
+                .last_backup()
+                .map(|kept| &kept.snapshot)
+                .filter(|last| last.complete && !last.is_of_present_files());
+            let heard = session.exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
+            let (heard, ..) =
+                tokio::join!(heard, self.find_deletions(session, state), guard.search(session, state, patience));
+            self.club =
+                self.reports.iter().flat_map(|it| club::members(session, &it.overview, heard.clone())).collect();
         }
         self.concerns.extend(self.guard.insert(guard).concern());
         if begun.elapsed() >= REPORTS_LAST {
@@ -137,6 +153,7 @@ impl Status {
                 .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
         );
         self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
+        self.computer = Some(Computer::among(session, &state, &kept).await);
         self.backups = Some(backups);
         Ok(state)
     }
@@ -160,51 +177,72 @@ impl Status {
         all.extend(self.is_staging_stuck.then(concerns::of_staging));
         all.extend(self.chores.stalled_ms(self.now_ms).map(concerns::of_chores));
         all.extend(concerns::of_backups(&self.nightlies, &self.scheduled, self.now_ms));
+        all.extend(self.computer.iter().flat_map(|it| it.concerns(&self.scheduled, self.now_ms)));
+        all.extend(self.is_gateway_down.then(concerns::of_gateway));
         all.sort_by_key(|concern| concern.kind);
         all
     }
 
-    /// The answer to "is the data safe?".
+    /// The answer to "is the data safe?", for this computer and this member's vault.
+    #[must_use]
+    pub fn answer(&self) -> Verdict {
+        concerns::verdict(self.answer_on_stored(), &self.concerns())
+    }
+
+    /// The worse of [`Status::answer`] and the verdict on the whole cluster. Scripts and the exit code go by this.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         concerns::verdict(self.verdict_on_stored(), &self.concerns())
     }
 
-    /// The same without what is overdue or has failed. The agent judges that itself.
+    /// The answer without what is overdue, has failed or is lacking. The agent judges that itself.
     pub(crate) fn verdict_without_schedules(&self) -> Verdict {
-        use concerns::Kind::{Failed, Overdue, Timer, Unread};
+        use concerns::Kind::{Failed, Gap, Overdue, Timer, Unread, Unsaved};
         let some_sleep = self.may_miss_a_node();
         let mut concerns = self.concerns();
-        concerns.retain(|it| !(matches!(it.kind, Overdue | Failed | Timer) || (some_sleep && it.kind == Unread)));
-        concerns::verdict(self.verdict_on_stored(), &concerns)
+        concerns.retain(|it| {
+            !(matches!(it.kind, Overdue | Failed | Timer | Gap | Unsaved) || (some_sleep && it.kind == Unread))
+        });
+        concerns::verdict(self.answer_on_stored(), &concerns)
     }
 
-    /// The same without the concerns.
+    /// [`Status::answer`] without the concerns.
+    #[must_use]
+    pub fn answer_on_stored(&self) -> Verdict {
+        match self.reports.as_ref().and_then(|reports| reports.own.as_ref()) {
+            Some(own) => self.for_this_member(Some(own)),
+            None => self.verdict_on_stored(),
+        }
+    }
+
+    /// [`Status::verdict`] without the concerns.
     #[must_use]
     pub fn verdict_on_stored(&self) -> Verdict {
+        let mut verdict = self.for_this_member(self.reports.as_ref().map(|reports| &reports.overview.verdict));
+        let own = self.reports.as_ref().and_then(|reports| reports.own.as_ref());
+        if matches!(verdict.answer, Answer::No | Answer::Careful) && self.for_this_member(own).answer == Answer::Yes {
+            verdict.text += " Your own vault is not affected.";
+        }
+        verdict
+    }
+
+    /// Adds what a verdict of the nodes means for this vault and this machine.
+    fn for_this_member(&self, verdict: Option<&Verdict>) -> Verdict {
         let is_unread = self.vault.is_some() && (self.backups.is_none() || self.rolled_back);
-        let why = match self.reports.as_ref().map(|reports| &reports.overview.verdict) {
+        let why = match verdict.cloned().zip(self.reports.as_ref()) {
             None => "the cluster cannot be asked from here",
             // Nodes do not miss data that all its holders have lost.
-            Some(verdict) if verdict.answer == Answer::Yes && is_unread => {
+            Some((verdict, _)) if verdict.answer == Answer::Yes && is_unread => {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
-            Some(verdict) => return self.for_this_member(verdict.clone()),
+            Some((mut verdict, reports)) => {
+                let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
+                verdict.advice.take_if(|_| is_only_own_away && verdict.answer == Answer::Unknown);
+                return verdict;
+            }
         };
         let text = format!("Not known: {why}.");
         Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
-    }
-
-    /// Adds what the nodes' verdict means for this vault and this machine.
-    fn for_this_member(&self, mut verdict: Verdict) -> Verdict {
-        let Some(reports) = &self.reports else { return verdict };
-        let is_read = self.backups.is_some() && !self.rolled_back;
-        if matches!(verdict.answer, Answer::No | Answer::Careful) && is_read && reports.is_own_safe {
-            verdict.text += " Your own vault is not affected.";
-        }
-        let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
-        verdict.advice.take_if(|_| is_only_own_away && verdict.answer == Answer::Unknown);
-        verdict
     }
 
     /// How a command should end. `failure` is the code of the error, if asking has failed.
@@ -224,6 +262,7 @@ impl Status {
     pub fn waiting(&self) -> Vec<String> {
         let (mut all, overview) = (self.waits.clone(), self.reports.as_ref().map(|reports| &reports.overview));
         all.extend(waits::of_room(self.reports.as_ref().map(Reports::room), self.room_by_quota()));
+        all.extend(self.chores.crowded_ms.map(|_| waits::CROWDED.into()));
         all.extend(self.account().and_then(|account| account.days_left).map(waits::of_growth));
         all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
         all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
@@ -268,7 +307,11 @@ impl Serialize for Status {
         let reports = self.reports.as_ref();
         json!({
             "safety": self.verdict(),
+            "answer": self.answer(),
             "concerns": self.concerns(),
+            "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
+            "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
+            "club": self.club,
             "deleted_snapshots": self.forgotten,
             "guard": self.guard,
             "name": self.vault.as_ref().map(VaultFolder::name),

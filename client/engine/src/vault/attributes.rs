@@ -18,6 +18,7 @@ const TAG_LACKING: u64 = 15;
 const TAG_ABOVE: u64 = 19;
 const TAG_ATIME: u64 = 20;
 const TAG_FLAGS: u64 = 22;
+const TAG_DOUBT: u64 = 24;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -93,6 +94,18 @@ impl Attributes {
         let mut encoder = Encoder::new();
         encoder.varint(flags.into());
         entry.other.push((TAG_FLAGS, encoder.into_bytes().into()));
+    }
+
+    /// `Some` if the file never held still while it was read. It then tells whether an earlier snapshot has a version
+    /// that did.
+    #[must_use]
+    pub fn doubt(entry: &Entry) -> Option<bool> {
+        entry.other.iter().find(|(tag, _)| *tag == TAG_DOUBT).map(|(_, value)| value.first() == Some(&1))
+    }
+
+    /// Adds that to a finished entry.
+    pub(crate) fn give_doubt(entry: &mut Entry, has_quiet_version: bool) {
+        entry.other.push((TAG_DOUBT, vec![has_quiet_version.into()].into()));
     }
 
     /// Replaces an entry's attributes with these.

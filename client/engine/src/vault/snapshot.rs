@@ -50,7 +50,7 @@ pub struct Snapshot {
     pub tags: Vec<String>,
     /// Whether the backup finished. If not, the remaining files are those of the previous snapshot.
     pub complete: bool,
-    /// Files that could not be read.
+    /// The paths in its open [gaps](super::gaps).
     pub left_out: u64,
     /// Bytes that the vault did not have before.
     pub new_bytes: u64,

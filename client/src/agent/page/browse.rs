@@ -1,5 +1,6 @@
 //! The page's lists: snapshots, a folder, a search and a file's versions.
 
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use tokio::sync::mpsc;
 use super::files::media_type;
 use super::visit::{Item, Key, Opened, plainly};
 use crate::human;
+use crate::session::{Session, SessionError};
 use crate::tasks::browse::{self, Hit, Query, Source};
+use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
@@ -33,20 +36,22 @@ fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
     };
     json!({
         "source": source.id, "key": human::hex(key), "name": shown(path::name(key)), "kind": kind,
+        "in_doubt": Attributes::doubt(entry).is_some(),
         "folder": shown(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
     })
 }
 
-pub(super) fn sources(Opened { session, sources }: &Opened) -> Value {
-    let of = |source: &Source| {
-        let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
-        json!({
-            "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
-            "own": source.host() == Some(session.host()), "paths": snapshot.map(|it| human::names(&it.paths)),
-            "complete": snapshot.is_none_or(|it| it.complete),
-        })
-    };
-    sources.iter().map(of).collect()
+fn about(session: &Session, source: &Source) -> Value {
+    let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
+    json!({
+        "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
+        "own": source.host() == Some(session.host()), "paths": snapshot.map(|it| human::names(&it.paths)),
+        "complete": snapshot.is_none_or(|it| it.complete),
+    })
+}
+
+pub(super) fn sources(Opened { session, sources, .. }: &Opened) -> Value {
+    sources.iter().map(|source| about(session, source)).collect()
 }
 
 /// A part of a folder. A source that lacks the folder shows its top instead.
@@ -70,26 +75,47 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
     Ok(json!({ "trail": trail, "entries": entries, "more": more }))
 }
 
+/// Searches the snapshots, and then the forgotten ones. Returns why a part of the former cannot be read.
+async fn search_all(
+    opened: &Opened,
+    query: &Query,
+    mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
+) -> Result<Option<SessionError>, SessionError> {
+    let mut is_enough = false;
+    let listed = |hit: Hit<'_>| found(hit).map_break(|()| is_enough = true);
+    let why = browse::search(&opened.sources, query, listed).await?.why;
+    if !is_enough && let forgotten @ [_, ..] = opened.forgotten().await? {
+        // They come last in their rows, so only what no listed snapshot has is new.
+        browse::search(&[&opened.sources, forgotten].concat(), query, found).await?;
+    }
+    Ok(why)
+}
+
 /// A line of JSON for each hit as it is found, and a last one that says what is missing.
 pub(super) fn search(opened: Arc<Opened>, part: String, Key(below): Key, deleted: bool) -> Response {
-    let ((sender, mut lines), mut query, mut count) = (mpsc::channel(HITS + 1), Query::default(), 0);
+    let ((sender, mut lines), mut query) = (mpsc::channel(HITS + 1), Query::default());
     (query.part, query.below, query.deleted) = (part, below, deleted);
     tokio::spawn(async move {
-        let found = |hit: Hit<'_>| {
+        let mut sent = HashSet::new();
+        let mut found = |hit: Hit<'_>| {
             let mut value = object(hit.source, &hit.key, &hit.entry);
-            (value["deleted"], count) = (hit.is_deleted.into(), count + 1);
-            if sender.try_send(value).is_ok() && count < HITS {
-                ControlFlow::Continue(())
-            } else {
+            value["deleted"] = hit.is_deleted.into();
+            if opened.sources.iter().all(|listed| listed.id != hit.source.id) {
+                value["forgotten"] = about(&opened.session, hit.source);
+            }
+            let is_new = sent.insert((hit.source.host().map(String::from), hit.key));
+            if (is_new && sender.try_send(value).is_err()) || sent.len() >= HITS {
                 ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         };
         let why = tokio::select! {
             () = sender.closed() => return,
-            searched = browse::search(&opened.sources, &query, found) => searched.map_or_else(Some, |gaps| gaps.why),
+            searched = search_all(&opened, &query, &mut found) => searched.unwrap_or_else(Some),
         };
-        let _ =
-            sender.try_send(json!({ "end": true, "more": count == HITS, "why": why.map(|why| plainly(&why.into())) }));
+        let _ = sender
+            .try_send(json!({ "end": true, "more": sent.len() >= HITS, "why": why.map(|why| plainly(&why.into())) }));
     });
     let lines = futures_util::stream::poll_fn(move |cx| {
         lines.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))

@@ -18,10 +18,11 @@ use super::visit::{Item, Key, Ticket, Visit, plainly};
 use super::{browse, folders, putting, thumbnail};
 use crate::agent::folder::AgentFolder;
 use crate::agent::report::Report;
-use crate::agent::selection::Selection;
+use crate::agent::selection::{Selection, keep_targets};
 use crate::agent::{now_ms, unattended, worker};
 use crate::machine::agent::{entrust, refuse_timer, settings};
-use crate::session::Session;
+use crate::session::{Choices, Session};
+use crate::vault::gaps::GapKind;
 use crate::vault::keys::VaultSecret;
 
 #[derive(Deserialize)]
@@ -31,6 +32,9 @@ pub(super) enum Call {
     Verdict,
     BackUp,
     Pause { minutes: u16 },
+    AcceptGap { kind: GapKind, path: String },
+    KeepTargets { path: PathBuf },
+    Choose { restores_only: Option<bool>, tells_club: Option<bool> },
     Sources,
     List { source: String, key: Option<Key>, after: Option<Key> },
     Search { part: String, below: Key, deleted: bool },
@@ -59,9 +63,19 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             (_, Some(why)) => anyhow::bail!("this holds for backups, but not for repairs ({why})"),
             (until_ms, None) => json!(until_ms),
         },
+        Call::AcceptGap { kind, path } => json!(Choices::change(vault, |it| _ = it.accepted.insert((kind, path)))?),
+        Call::KeepTargets { path } => {
+            let own = vault.clone();
+            let targets = tokio::task::spawn_blocking(move || keep_targets(&own, &path)).await??;
+            folder.request(vault).map(|()| targets.iter().map(|target| crate::human::path(target)).collect())?
+        }
+        Call::Choose { restores_only, tells_club } => json!(Choices::change(vault, |it| {
+            (it.restores_only, it.tells_club) =
+                (restores_only.unwrap_or(it.restores_only), tells_club.or(it.tells_club));
+        })?),
         Call::Sources => browse::sources(&*visit.open(true).await?),
         Call::List { source, key, after } => {
-            browse::list(visit.open(false).await?.source(&source)?, key, after).await?
+            browse::list(visit.open(false).await?.source(&source).await?, key, after).await?
         }
         Call::Search { part, below, deleted } => {
             return Ok(browse::search(visit.open(false).await?, part, below, deleted));

@@ -8,7 +8,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use crate::ExitCode;
 use crate::agent::folder::{is_same, secret};
@@ -37,6 +37,8 @@ pub(super) struct Visit {
 pub(super) struct Opened {
     pub(super) session: Session,
     pub(super) sources: Vec<Source>,
+    /// Only a search needs these, and finding them reads the vault's history.
+    forgotten: OnceCell<Vec<Source>>,
 }
 
 /// A path in a vault. It travels as hexadecimal digits, because a name need not be text.
@@ -112,7 +114,8 @@ impl Visit {
             Some(old) => old.session.clone(),
             None => self.session().await?,
         };
-        Ok(opened.insert(Arc::new(Opened { sources: Box::pin(Source::all(&session)).await?, session })).clone())
+        let sources = Box::pin(Source::all(&session)).await?;
+        Ok(opened.insert(Arc::new(Opened { session, sources, forgotten: OnceCell::new() })).clone())
     }
 
     /// Returns the ticket's address.
@@ -129,12 +132,20 @@ impl Visit {
 }
 
 impl Opened {
-    pub(super) fn source(&self, id: &str) -> anyhow::Result<&Source> {
-        self.sources.iter().find(|source| source.id == id).context("this backup is gone: choose another day")
+    /// The forgotten snapshots that the vault's delay still keeps.
+    pub(super) async fn forgotten(&self) -> Result<&[Source], SessionError> {
+        Ok(self.forgotten.get_or_try_init(|| Box::pin(Source::forgotten(&self.session))).await?)
+    }
+
+    pub(super) async fn source(&self, id: &str) -> anyhow::Result<&Source> {
+        if let Some(listed) = self.sources.iter().find(|source| source.id == id) {
+            return Ok(listed);
+        }
+        self.forgotten().await?.iter().find(|source| source.id == id).context("this backup is gone: choose another day")
     }
 
     pub(super) async fn find(&self, item: &Item) -> anyhow::Result<(&Source, Bytes, Entry)> {
-        let source = self.source(&item.source)?;
+        let source = self.source(&item.source).await?;
         let (key, entry) = source.reader.lookup(&item.key.0).await?.context("this backup does not have that file")?;
         Ok((source, key, entry))
     }

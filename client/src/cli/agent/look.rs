@@ -9,7 +9,8 @@ use crate::agent::report::Report;
 use crate::cli::context::Context;
 use crate::cli::status;
 use crate::session::home::DEFAULT_VAULT;
-use crate::tasks::routine::Record;
+use crate::session::{Choices, Session, VaultFolder};
+use crate::tasks::routine::{Record, awaits_friends, to_spread};
 
 /// A cluster that cannot be asked must not hold back the notices about the backups.
 const SURVEY_DEADLINE: Duration = Duration::from_secs(420);
@@ -17,9 +18,23 @@ const SURVEY_DEADLINE: Duration = Duration::from_secs(420);
 /// The part of that for the search for signs of a thief. It may have to fetch what another device has changed.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(240);
 
+/// Whether data without a spare copy could have one now, as friends have joined.
+async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
+    if !awaits_friends(vault) {
+        return false;
+    }
+    // The session saves the members that it hears of.
+    if let Ok(session) = Box::pin(Session::open(&context.environment, vault.clone(), None)).await {
+        drop(session.cluster().refresh().await);
+        session.close().await;
+    }
+    std::path::absolute(vault.nightly_profile()).is_ok_and(|profile| matches!(to_spread(&profile), Ok(Some(_))))
+}
+
 pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, now_ms) = (context.folder()?, (context.environment.clock)());
-    let (journal, mut told, settings) = (Journal::read(&vault), Told::read(&vault), Settings::read(&vault));
+    let (mut journal, mut told, settings) = (Journal::read(&vault), Told::read(&vault), Settings::read(&vault));
+    journal.gaps = Choices::of(&vault).apply(&journal.gaps);
     let hold = Report::of(&vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
     let records = [vault.clone(), vault.nightly_home().vault(DEFAULT_VAULT)?].map(|it| Record::all(&it));
     let is_nightly =
@@ -42,6 +57,7 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
         }
         told.surveyed(&findings, now_ms);
     }
+    told.spreadable_ms = may_spread(context, &vault).await.then(|| told.spreadable_ms.unwrap_or(now_ms));
     let host = potluck_proto::os::host_name().to_string_lossy().into_owned();
     let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
     told.judge(findings, &told.targets.channels(), &sender, now_ms);

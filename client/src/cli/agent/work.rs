@@ -1,7 +1,7 @@
-//! One run of the agent: the nightly profile, a ping, and housekeeping if the backup has gone well.
+//! One run of the agent: the nightly profile, a ping, and housekeeping.
 
 use anyhow::Context as _;
-use potluck_engine::agent::{AgentFile, Journal, Outcome, Settings};
+use potluck_engine::agent::{AgentFile, Cause, Journal, Outcome, Settings, Told};
 use potluck_proto::notice::{Channel, Notice};
 
 use crate::agent::folder::AgentFolder;
@@ -9,12 +9,15 @@ use crate::agent::selection::Selection;
 use crate::agent::unattended;
 use crate::cli::context::Context;
 use crate::cli::profile::{Ran, Run, run_steps};
-use crate::cli::{Hosted, exit_code, os, signalled};
+use crate::cli::{Hosted, exit_code, gaps, os, signalled};
 use crate::machine::scheduled;
 use crate::session::{Environment, Session, SessionError};
 use crate::tasks::housekeeping::Housekeeping;
 use crate::tasks::routine::Ending;
+use crate::vault::gaps::GapKind;
 use crate::{ExitCode, human};
+
+const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
 
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, screen, clock) = (context.folder()?, context.screen, &context.environment.clock);
@@ -39,33 +42,46 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
             Ok(ran) => (Outcome::of(&ran.done), ran),
             Err(error) => {
                 exit_code(Err(error), screen);
-                (Outcome::Failed, Ran::default())
+                (Outcome::Failed, Ran { cause: Some(UNUSABLE), ..Ran::default() })
             }
         }
     };
     if outcome.is_good() {
         let has_failed = |ending: Ending| {
             !ending.went_well()
+                && !ending.lacks_room()
                 && !matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted)
         };
         journal.has_failed_step = ran.done.iter().any(|done| has_failed(done.ending));
     }
     journal.end(outcome, ran.done.iter().map(|done| done.ending.left_out).sum(), clock());
+    if let Some(run) = journal.runs.last_mut().filter(|_| outcome == Outcome::Failed) {
+        run.cause = ran.cause.map(String::from);
+    }
+    if outcome.is_good() || outcome == Outcome::Partial {
+        journal.note_gaps(ran.gaps.iter().cloned().collect(), clock());
+    }
+    journal.detail(ran.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link).take(3).map(gaps::line));
     let command = format!("potluck run {} --disk-gone FOLDER", human::path(&vault.nightly_profile()));
     journal.detail(
         (outcome == Outcome::Partial)
             .then(|| format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")),
     );
     journal.write(&vault)?;
-    if !settings.notify.ping.is_empty() && matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Failed) {
+    if !settings.notify.ping.is_empty()
+        && matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed)
+    {
         let (cause, title, text) = Default::default();
-        let notice = Notice { cause, title, text, is_good: outcome.is_good() };
+        let notice = Notice { cause, title, text, is_good: outcome == Outcome::Done };
         potluck_notify::send(&settings.notify, Channel::Ping, &notice).await.unwrap_or_else(|why| screen.warn(why));
     }
     let key = unattended(&vault)?;
     let is_halted = ran.done.iter().any(|done| matches!(done.ending.code, ExitCode::Damaged | ExitCode::Interrupted));
-    if !outcome.is_good() || is_halted || key.needs_passphrase()? == Some(true) {
+    if matches!(outcome, Outcome::PutOff | Outcome::Unreached) || is_halted || key.needs_passphrase()? == Some(true) {
         return Ok(());
+    }
+    if Told::read(&vault).has_told(Cause::Thinning) {
+        journal.chores.note_warning(begun_ms);
     }
     journal.chores.begin(begun_ms);
     journal.write(&vault)?;
@@ -74,7 +90,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
             Session::open(&Environment { speed: ran.speed, ..context.environment.clone() }, key, None).await?;
         let keep = settings.thin.then_some(settings.keep);
         let said = Housekeeping { session: &session, made: &ran.made, begun_ms, keep, observer: screen }
-            .run(&mut journal.chores)
+            .run_after(outcome.is_good(), &mut journal.chores)
             .await;
         session.close().await;
         Ok::<_, SessionError>(said)

@@ -15,7 +15,7 @@ use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
 use super::typed;
-use crate::archive::{self, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
+use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::files::input::Piped;
@@ -41,8 +41,8 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Files that cannot be read keep their version from the last snapshot of the same paths, and the exit \
-code is 3.\n\
+    after_help = "Files that cannot be read keep their last version, and the exit code is 3. If some have no room, \
+the small ones are stored, and it is 1. 'potluck gaps' lists what a backup lacks.\n\
 Mounted vaults, the stores of nodes, and files with this vault's words or keys are left out unless you name them.\n\
 If the network goes down, the command waits for up to 15 minutes.\n\
 Ctrl-C keeps the files that were stored so far: run the same command again to resume. Ctrl-C twice quits at once."
@@ -79,6 +79,9 @@ pub(crate) struct Backup {
     /// The disk that was mounted here is gone for good: stop keeping its files; may be repeated
     #[arg(long, value_name = "PATH")]
     pub(crate) disk_gone: Vec<PathBuf>,
+    /// Read FOLDER from the file system's SNAPSHOT of it, and record the paths in FOLDER; may be repeated
+    #[arg(long, value_name = "FOLDER=SNAPSHOT", value_parser = folder_and_snapshot)]
+    read_from: Vec<(PathBuf, PathBuf)>,
     /// Number of files to read at once: fewer for a slow disk, more for a network folder
     #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
@@ -168,9 +171,20 @@ impl Backup {
             all if all.iter().any(|path| path == Path::new("-")) => {
                 Err(Usage("standard input is a backup of its own: leave out the other paths".into()).into())
             }
-            all => Ok(Source::files(all)?.without_disks(&self.disk_gone)),
+            all => {
+                let source = Source::files(all)?.without_disks(&self.disk_gone);
+                Ok(self
+                    .read_from
+                    .iter()
+                    .try_fold(source, |source, (folder, image)| source.reading_from(folder, image))?)
+            }
         }
     }
+}
+
+fn folder_and_snapshot(typed: &str) -> Result<(PathBuf, PathBuf), &'static str> {
+    let (folder, snapshot) = typed.split_once('=').ok_or("write it like /srv=/srv/.snapshot")?;
+    Ok((expanded(folder.trim().into()), expanded(snapshot.trim().into())))
 }
 
 /// Parses a host name that fits into a snapshot.
@@ -183,8 +197,8 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-/// Also returns the id of the new snapshot.
-pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<String>)> {
+/// Only a dry run has no result.
+pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<BackedUp>)> {
     let screen = context.screen;
     let options = BackupOptions {
         tags: tags::normalized(tags::each_tag(&args.tag))?,
@@ -223,7 +237,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
-    Ok((Ending::of_backup(&done), Some(done.id)))
+    Ok((Ending::of_backup(&done), Some(done)))
 }
 
 /// The first signal stops the backup and keeps its work. The second ends the process.

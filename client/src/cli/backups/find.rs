@@ -77,11 +77,19 @@ fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
         let others = snapshots.len().saturating_sub(1);
         table.row([
             Cell::styled(newest, Style::new().bold()),
-            if others > 0 { format!("+{others}").into() } else { "".into() },
+            match others {
+                _ if one.forgotten => "forgotten".into(),
+                0 => "".into(),
+                others => format!("+{others}").into(),
+            },
             list::date_of(entry).into(),
             if entry.kind == Kind::Dir { "".into() } else { human::size(entry.size).into() },
             Cell::yielding(human::name(key)),
         ]);
     }
-    Ok(screen.line(table.render(screen))?)
+    screen.line(table.render(screen))?;
+    if found.iter().any(|one| one.forgotten) {
+        screen.note("a forgotten snapshot is kept only until the vault's delay is over: restore from it now");
+    }
+    Ok(())
 }

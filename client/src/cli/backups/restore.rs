@@ -15,13 +15,17 @@ use crate::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::files::restored::{asides, conclude, explain};
+use crate::cli::gaps;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::human::{self, short};
 use crate::os::names;
 use crate::session::home::expanded;
+use crate::session::{ListedSnapshot, Session, State};
 use crate::tasks::lookup::find_of_machine;
-use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::selection::{keep_those_of, last_quiet_version, pick};
+use crate::tasks::{TaskError, Unobserved};
+use crate::vault::gaps::{Gap, GapKind};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
@@ -84,6 +88,9 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         args.snapshot = "latest".into();
     }
     keep_those_of(&mut all, &args.snapshot, &args.paths);
+    if matches!(pick(&Unobserved, &session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
+        all.extend(session.past().await.forgotten(&state).await?);
+    }
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
@@ -92,6 +99,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     for path in paths {
         found.push(find_of_machine(&reader, path).await?);
     }
+    let asked =
+        Vec::from_iter(found.iter().map(|(key, _)| format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))));
     let (mut above, mut target) = (Bytes::new(), expanded(args.target));
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
@@ -122,6 +131,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let stats = restore.below(above, &selection, &target).await.map_err(explain)?;
     drop(console);
     warn_of_patterns(context.screen, &selection.patterns().warnings());
+    let gaps = tell_of_gaps(context, (&session, &state), (&all, kept), &asked).await;
     if args.snapshot == "latest" {
         tell_of_others(context.screen, &all, kept, &args.paths);
     }
@@ -144,6 +154,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             "waiting": stats.waiting,
             "renamed": stats.renamed,
             "incomplete": stats.incomplete,
+            "gaps": gaps,
             "not_set": not_set.collect::<BTreeMap<_, _>>(),
             "seconds": begun.elapsed().as_secs_f64(),
             "target": target.to_string_lossy(),
@@ -163,6 +174,27 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))
+}
+
+/// Warns of what the snapshot lacks of the `asked` paths, and offers the last quiet version of a file that is in doubt.
+async fn tell_of_gaps(
+    context: &Context<'_>,
+    (session, state): (&Session, &State),
+    (all, kept): (&[ListedSnapshot], &ListedSnapshot),
+    asked: &[String],
+) -> Vec<Gap> {
+    let mut gaps = session.gaps(state, &kept.snapshot).await.all().to_vec();
+    gaps.retain(|gap| asked.iter().any(|path| gap.touches(path)));
+    for gap in &gaps {
+        let quiet = match gap.kind {
+            GapKind::Changed if gap.count == 1 => last_quiet_version(session, state, (all, kept), &gap.path).await,
+            _ => None,
+        };
+        let offer = quiet
+            .map(|older| format!(": restore it from {}, of {}", short(&older.id), human::date(older.snapshot.time_ms)));
+        context.screen.warn(format!("this backup has a gap at {}{}", gaps::line(gap), offer.unwrap_or_default()));
+    }
+    gaps
 }
 
 /// The drive or share on which all these keys belong, since Windows has no folder above them.

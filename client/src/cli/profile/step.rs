@@ -1,8 +1,11 @@
 //! The commands that a run consists of, each with its options.
 
+use crate::ExitCode;
+use crate::archive::StoreError;
 use crate::cli::backups::backup::{self, Backup};
 use crate::cli::backups::snapshots::Forget;
 use crate::cli::context::Context;
+use crate::cli::failure::{self, Failure};
 use crate::cli::mount::Mount;
 use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;
@@ -11,7 +14,41 @@ use crate::cli::upkeep::prune::Prune;
 use crate::cli::upkeep::recode::Recode;
 use crate::cli::vault::VaultCommand;
 use crate::cli::{Command, exit_code, run};
-use crate::tasks::routine::{Ending, StepKind};
+use crate::session::SessionError;
+use crate::tasks::routine::{Ending, StepId, StepKind};
+use crate::vault::gaps::Gap;
+
+/// What the steps of a run have made and met.
+#[derive(Default)]
+pub(super) struct Results {
+    /// The ids of the snapshots.
+    pub(super) made: Vec<String>,
+    pub(super) gaps: Vec<Gap>,
+    pub(super) errors: Vec<(StepId, String)>,
+    pub(super) cause: Option<&'static str>,
+}
+
+/// Why a backup has failed, for a notice. An error's own text may name files.
+fn cause(error: &anyhow::Error) -> &'static str {
+    let session = error.chain().find_map(|cause| cause.downcast_ref::<SessionError>());
+    let disk = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    match (error.downcast_ref(), session, Failure::of(error).code) {
+        (Some(StoreError::Unreadable(..)), ..) => {
+            "The backup has failed: its folders cannot be read, or their disk is absent."
+        }
+        (_, Some(SessionError::OverQuota(_)), _) => "The backup has failed: your share or quota has no room.",
+        (_, Some(SessionError::Put(put)), _) if put.is_for_space() => {
+            "The backup has failed: the machines have no room."
+        }
+        (.., ExitCode::Keys) => "The backup has failed: this computer's key was not accepted.",
+        (.., ExitCode::Damaged) => "The backup has failed: the vault is damaged, or older than it was.",
+        (.., ExitCode::Usage) => "The backup has failed: its profile, nightly.toml, has a slip.",
+        _ if disk.is_some_and(|it| it.kind() == std::io::ErrorKind::StorageFull) => {
+            "The backup has failed: this computer's disk is full."
+        }
+        _ => "The backup has failed: 'potluck status' shows the error.",
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(super) enum Step {
@@ -59,19 +96,21 @@ impl Step {
     }
 
     /// Runs it once, and prints its error. The options of the whole `run` count where it has none of its own.
-    pub(super) async fn run(&self, made: &mut Vec<String>, run: &Options, screen: &Screen) -> Ending {
-        self.clone()
-            .try_run(made, run, screen)
-            .await
-            .unwrap_or_else(|error| Ending::of_error(exit_code(Err(error), screen)))
+    pub(super) async fn run(&self, id: StepId, results: &mut Results, run: &Options, screen: &Screen) -> Ending {
+        self.clone().try_run(results, run, screen).await.unwrap_or_else(|error| {
+            results.errors.push((id, failure::text(&error)));
+            results.cause = (id.kind == StepKind::Backup).then(|| cause(&error)).or(results.cause);
+            Ending::of_error(exit_code(Err(error), screen))
+        })
     }
 
-    async fn try_run(self, made: &mut Vec<String>, options: &Options, screen: &Screen) -> anyhow::Result<Ending> {
+    async fn try_run(self, results: &mut Results, options: &Options, screen: &Screen) -> anyhow::Result<Ending> {
         let command = match self {
             Self::Backup(args) => {
                 let context = Context::new(args.options.over(options), screen)?;
-                let (ending, id) = Box::pin(backup::backup(&context, *args)).await?;
-                made.extend(id);
+                let (ending, done) = Box::pin(backup::backup(&context, *args)).await?;
+                results.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
+                results.made.extend(done.map(|done| done.id));
                 return Ok(ending);
             }
             Self::Flush(own) => Command::Mount(Mount::flush(own)),

@@ -1,14 +1,22 @@
 //! `potluck serve key`.
 
+use std::io::{IsTerminal, stderr, stdin};
+
 use clap::Subcommand;
 use potluck_gateway::{Key, Keys, Rights};
 use serde_json::{Value, json};
 
-use crate::cli::failure::Missing;
+use crate::cli::failure::{Missing, Usage};
+use crate::cli::gaps::mark_rotating;
 use crate::cli::options::Options;
+use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
 use crate::human;
+use crate::session::VaultFolder;
+
+const ROTATES: &str = "Does its program keep several backups there and delete the old ones itself? Potluck then takes \
+                       no daily snapshots of that folder, and raises no alarm when much of it goes.";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KeyCommand {
@@ -25,6 +33,9 @@ pub(super) enum KeyCommand {
         /// It sees only this folder of the vault, as its top
         #[arg(long, value_name = "PATH", default_value = "/", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         folder: String,
+        /// Its program keeps and deletes its own backups in that folder: no daily snapshots of it, and no alarm
+        #[arg(long, requires = "folder", conflicts_with_all = ["read_only", "append_only"])]
+        rotates: bool,
         #[command(flatten)]
         options: Options,
     },
@@ -52,11 +63,16 @@ fn object(key: &Key) -> Value {
     json!({ "name": key.name, "id": key.id, "rights": key.rights, "folder": format!("/{}", key.folder) })
 }
 
-pub(super) fn run(screen: &Screen, keys: &Keys, command: KeyCommand) -> anyhow::Result<()> {
+pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> anyhow::Result<()> {
+    let keys = Keys::of(vault);
     match command {
-        KeyCommand::Add { name, read_only, append_only, folder, .. } => {
+        KeyCommand::Add { name, read_only, append_only, folder, rotates, .. } => {
             let rights = if append_only { Rights::AppendOnly } else { Rights::ReadWrite };
             let folder = folder.replace(std::path::MAIN_SEPARATOR, "/");
+            let may_rotate = !read_only && !append_only && !folder.trim_matches('/').is_empty();
+            anyhow::ensure!(may_rotate || !rotates, Usage("only a folder can rotate, not the whole vault".into()));
+            let is_asked = may_rotate && !rotates && !screen.json && stdin().is_terminal() && stderr().is_terminal();
+            let rotates = rotates || (is_asked && prompt::yes(ROTATES, false)?);
             let key = keys.add(&name, if read_only { Rights::ReadOnly } else { rights }, &folder)?;
             let mut object = object(&key);
             object["secret"] = json!(key.secret);
@@ -66,6 +82,13 @@ pub(super) fn run(screen: &Screen, keys: &Keys, command: KeyCommand) -> anyhow::
                 screen.line(format!("id      {}\nsecret  {}", key.id, key.secret))?
             }
             screen.note("these are the user name and the password, or S3's two keys. The secret is shown only now");
+            if rotates {
+                mark_rotating(vault, &key.folder)?;
+            } else if may_rotate && !is_asked {
+                let folder = human::name(key.folder.as_bytes());
+                screen
+                    .note(format!("if its program deletes its own old backups, run: potluck gaps --rotates {folder}"));
+            }
             if !key.folder.is_empty() {
                 screen.note(format!("it sees only /{} inside the vault", human::name(key.folder.as_bytes())));
             }

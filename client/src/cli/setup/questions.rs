@@ -6,12 +6,18 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::text::bare;
 
 use super::usage;
+use crate::archive::Source;
 use crate::cli::terminal::prompt;
+use crate::cli::terminal::screen::Screen;
 use crate::human;
 use crate::machine::join::usual_space;
 use crate::session::home::expanded;
 
 const GB: u64 = 1_000_000_000;
+
+/// How deep `join` looks for links, and how many it offers.
+const LINK_LEVELS: usize = 2;
+const LINKS_OFFERED: usize = 10;
 
 /// The space to give, on a disk with `free` bytes. The default is the `present` amount, or a quarter of them.
 pub(super) fn space(free: u64, present: Option<u64>, asked: bool) -> anyhow::Result<ByteSize> {
@@ -40,6 +46,24 @@ pub(super) fn folders(present: Option<Vec<PathBuf>>, asked: bool) -> anyhow::Res
     let shown: Vec<String> = default.iter().map(|path| human::path(path)).collect();
     let shown = if shown.is_empty() { "none".into() } else { shown.join(", ") };
     prompt::until(&format!("Which folders do you want to keep? Put commas between them [{shown}]: "), default, list)
+}
+
+/// Offers to keep what lies behind the links near the top of the folders. The first backup finds the deeper ones.
+pub(super) fn with_targets(screen: &Screen, mut folders: Vec<PathBuf>, asked: bool) -> anyhow::Result<Vec<PathBuf>> {
+    // The backup itself says why a folder cannot be read.
+    let Ok(source) = Source::files(&folders) else { return Ok(folders) };
+    let real = folders.iter().flat_map(|folder| potluck_proto::os::canonical(folder));
+    let links = Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_LEVELS)).take(LINKS_OFFERED));
+    for (link, target) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
+        let (link, is_kept) = (human::path(&link), folders.iter().any(|folder| target.starts_with(folder)));
+        let fact = format!("{link} is a link to {}, outside the folders that you keep.", human::path(&target));
+        if !asked {
+            screen.note(format!("{fact} To keep that too: potluck gaps --keep {link}"));
+        } else if !is_kept && prompt::yes(&format!("{fact} Keep that too?"), true)? {
+            folders.push(target);
+        }
+    }
+    Ok(folders)
 }
 
 /// Reads folders with commas or blanks between them. A name that exists is never split.

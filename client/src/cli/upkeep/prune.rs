@@ -130,10 +130,11 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
         screen.object(&json!(pruned))?;
     } else if !options.now && !session.guard().delay.is_zero() {
         screen.remark(format!(
-            "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. With the \
-             words, 'potluck prune --now' frees it at once",
+            "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
+             room returns by {}. With the words, 'potluck prune --now' frees it at once",
             human::size(pruned.waiting_bytes),
-            potluck_proto::human::Span(session.guard().delay)
+            potluck_proto::human::Span(session.guard().delay),
+            human::date(session.now_ms() + session.guard().delay.as_millis() as u64)
         ))?;
     } else {
         let so_far = if pruned.done { "" } else { " so far (more will follow)" };

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use potluck::cli::Exit;
 use potluck_proto::id::StripeId;
-use serde_json::Value;
 use tokio::time::Instant;
 
 use super::Oracle;
 use super::disks::{Count, Stripe, spare};
 use crate::life::machines::Machines;
+use crate::life::processes::field;
 
 /// How long an answer may still count a shard that has gone. `proto/src/verdict/README.md` states this and `CACHED`.
 pub(super) const UNSEEN: Duration = Duration::from_secs(15 + 7);
@@ -35,9 +36,14 @@ pub(in crate::life) struct Answer {
 }
 
 impl Answer {
-    pub(in crate::life) fn of(verdict: &Value) -> Option<Self> {
+    /// A concern about a computer's own files hides a Yes about the stripes, which this oracle must still judge.
+    pub(in crate::life) fn of(status: &Exit) -> Option<Self> {
+        let (verdict, concerns) = (field(status, "safety"), field(status, "concerns"));
+        let hides_yes = matches!(concerns[0]["kind"].as_str(), Some("gap" | "unsaved"))
+            && verdict["text"].as_str()?.contains(concerns[0]["text"].as_str()?);
+        let word = if hides_yes { "yes" } else { verdict["answer"].as_str()? };
         let text = format!("{} {}", verdict["text"].as_str()?, verdict["advice"].as_str().unwrap_or_default());
-        Some(Self { word: verdict["answer"].as_str()?.into(), may_fail: verdict["may_fail"].as_i64(), text })
+        Some(Self { word: word.into(), may_fail: verdict["may_fail"].as_i64(), text })
     }
 
     pub(in crate::life) fn is_yes(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The parent snapshot, and which of its files are kept because they cannot be read now.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -9,17 +10,37 @@ use bytes::Bytes;
 use super::Source;
 use crate::archive::local::is_mount_point;
 use crate::archive::walk::Found;
-use crate::os::names;
+use crate::os::{NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
-/// The last snapshot of the same paths on the same machine, by a device that is trusted.
+/// Whether a path of a snapshot is another one, or lies in it.
+pub(super) fn is_within(inner: &Bytes, outer: &Bytes) -> bool {
+    Path::new(&OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer))
+}
+
+/// A host's name may change from day to day, so it counts only where the user has chosen it.
+fn is_of_same_machine(other: &Snapshot, header: &Snapshot) -> bool {
+    other.device == header.device && (header.device.is_some() || other.host == header.host)
+}
+
+pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
+    is_of_same_machine(other, header) && other.paths == header.paths
+}
+
+/// The last snapshot of the same paths on the same machine, by a device that is trusted. The first backup of a longer
+/// list builds on the largest of the shorter lists.
 pub(super) fn find_parent(session: &Session, kept: &[ListedSnapshot], header: &Snapshot) -> Option<ListedSnapshot> {
-    let of = |snapshot: &Snapshot| (snapshot.host.clone(), snapshot.device, snapshot.paths.clone());
-    let same = |kept: &&ListedSnapshot| session.trusts(kept) && of(&kept.snapshot) == of(header);
-    kept.iter().filter(same).max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned()
+    let own = || kept.iter().filter(|kept| session.trusts(kept) && is_of_same_machine(&kept.snapshot, header));
+    let alike = own().filter(|kept| kept.snapshot.paths == header.paths);
+    alike.max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
+        let is_kept = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));
+        let parts = own().filter(|kept| kept.snapshot.complete && kept.snapshot.paths.iter().all(is_kept));
+        let newest = BTreeMap::from_iter(parts.map(|kept| (&kept.snapshot.paths, kept)));
+        newest.into_values().max_by_key(|kept| kept.snapshot.files.as_ref().map(|root| root.count)).cloned()
+    })
 }
 
 /// The keys that could not be read. The parent's entries at and below them are kept.
@@ -45,18 +66,18 @@ impl Unread {
     }
 }
 
-fn was_mounted(entry: &Entry) -> bool {
+pub(super) fn was_mounted(entry: &Entry) -> bool {
     entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
 }
 
 /// The local path of a folder's key.
-fn place_of(key: &[u8]) -> PathBuf {
+pub(super) fn place_of(key: &[u8]) -> PathBuf {
     names::local(key).unwrap_or_else(|| Path::new("/").join(names::holdable(key.strip_suffix(b"/").unwrap_or(key))))
 }
 
 /// Scans the parent's entries in step with the walk.
 pub(super) struct ParentScan<'r> {
-    reader: &'r Reader,
+    pub(super) reader: &'r Reader,
     scan: Scan<'r>,
     pub(super) next: Option<(Bytes, Entry)>,
     /// Unreadable paths found since the last key.
@@ -117,7 +138,7 @@ impl<'r> ParentScan<'r> {
         was_mounted(entry) && self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key))
     }
 
-    fn await_disk(&mut self, place: PathBuf) {
+    pub(super) fn await_disk(&mut self, place: PathBuf) {
         if self.source.awaits_disk(&place) && !self.missing.has(&names::stored(&place)[1..]) {
             self.missing.add(&place);
             self.absent.push(place);

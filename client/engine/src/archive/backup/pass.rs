@@ -1,39 +1,46 @@
 //! One pass of a backup over its source. It decides which files to read and builds their entries.
 
+mod gaps;
+mod in_use;
 mod room;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use self::gaps::{Lacking, is_scratch};
 use self::room::Room;
-use super::parent::{ParentScan, Unread};
+use super::links::Links;
+use super::parent::{ParentScan, Unread, place_of};
 use super::related::Related;
 use super::skipped::Skipped;
 use super::stat::{if_unchanged, is_unmodified, stamp};
 use super::{Backup, BackupStats};
+use crate::archive::databases;
 use crate::archive::error::{FileError, StoreError};
-use crate::archive::local::{Bounded, allocated_len, is_empty_folder, open};
-use crate::archive::report::{Event, Reporter, leave_out};
+use crate::archive::local::{Bounded, allocated_len, is_empty_folder, is_mount_point, open};
+use crate::archive::report::{Event, Reporter};
 use crate::archive::secrets::{SEARCHED, Secret, Secrets};
 use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
-use crate::archive::walk::{Found, Unreadable, Walk};
+use crate::archive::walk::{Found, Unreadable, Walk, key_of};
 use crate::os::metadata::{Stat, kind};
 use crate::os::simulated;
 use crate::os::xattrs::xattrs;
 use crate::os::{FileIdentity, FileMetadata, Xattrs, names};
 use crate::session::{
-    CHECKPOINT_INTERVAL, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError, Taken,
-    Writer,
+    CHECKPOINT_INTERVAL, Choices, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError,
+    Taken, Writer,
 };
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::{GapKind, Gaps, is_within};
 use crate::vault::path::check_key;
 use crate::vault::snapshot::Snapshot;
 
@@ -72,12 +79,10 @@ enum Step {
 }
 
 struct Reading {
-    key: Bytes,
-    path: PathBuf,
+    found: Found,
     /// Complete except for the content.
     entry: Entry,
     old: Option<Entry>,
-    metadata: Stat,
     source: Preparing<Stoppable<Bounded>>,
 }
 
@@ -90,11 +95,23 @@ pub(super) struct Pass<'a> {
     vanished: Vanished,
     pub(super) skipped: Skipped,
     missing: Unread,
+    links: Links<'a>,
+    /// Those of the parent.
+    pub(super) earlier_gaps: Gaps,
+    choices: Choices,
+    lacking: Vec<Lacking>,
+    /// The paths that were reported as left out.
+    reported: u64,
+    /// The keys of the logs that their database has dealt with, each with whether the draft keeps what it has there.
+    logs: BTreeMap<Bytes, bool>,
+    /// The time spent on files that did not hold still.
+    waited: Duration,
+    room: Room,
     /// Device numbers in order of first appearance.
     file_systems: Vec<u64>,
     steps: VecDeque<Step>,
     reading: usize,
-    /// Bytes of the files that were opened.
+    /// Bytes of the files that were opened before the room was checked.
     opened: u64,
     /// Unchanged files whose data the cluster has lost.
     lost: u64,
@@ -127,6 +144,14 @@ impl<'a> Pass<'a> {
             vanished: Vanished::default(),
             skipped: Skipped::of(backup.session.folder().path(), &backup.source.paths),
             missing: Unread::default(),
+            links: backup.source.links(),
+            earlier_gaps: Gaps::default(),
+            choices: Choices::of(backup.session.folder()),
+            lacking: Vec::new(),
+            reported: 0,
+            logs: BTreeMap::new(),
+            waited: Duration::ZERO,
+            room: Room::Enough,
             file_systems: Vec::new(),
             steps: VecDeque::new(),
             reading: 0,
@@ -137,8 +162,7 @@ impl<'a> Pass<'a> {
         };
         for Unreadable { path, error } in &backup.source.missing {
             pass.missing.add(path);
-            pass.stats.lacks_root = true;
-            pass.leave_out(path, FileError::Read(io::Error::new(error.kind(), error.to_string())));
+            pass.cannot_list(path, io::Error::new(error.kind(), error.to_string()), true);
         }
         pass
     }
@@ -182,7 +206,15 @@ impl<'a> Pass<'a> {
     async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
             let Ok(mut listing) = reader.list(names::stored(root)) else { continue };
-            if is_empty_folder(root) && self.backup.source.awaits_disk(root) && listing.next().await?.is_some() {
+            let key = key_of(root, true);
+            let is_in_parent = reader.get(&key).await?.is_some();
+            if !is_in_parent {
+                self.keep_removed_mount_points(&key).await;
+            }
+            if !is_empty_folder(root) || !self.backup.source.awaits_disk(root) {
+                continue;
+            }
+            if listing.next().await?.is_some() || self.related.had_files(&key, is_in_parent, false).await {
                 self.missing.add(root);
                 self.lacks_disk(root);
             }
@@ -190,9 +222,19 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    fn lacks_disk(&mut self, place: &Path) {
-        self.stats.lacks_root = true;
-        self.leave_out(place, FileError::Unmounted);
+    /// A desktop removes a mount point together with its disk. If no parent knows the folder, a related snapshot may.
+    async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
+        for key in self.related.mount_points(folder).await {
+            let (place, source) = (place_of(&key), self.backup.source);
+            if place.symlink_metadata().is_err()
+                && source.awaits_disk(&place)
+                && !source.filter.patterns.matches_with_parents(&key)
+                && !self.missing.has(&key)
+            {
+                self.missing.add(&place);
+                self.lacks_disk(&place);
+            }
+        }
     }
 
     /// Reports the absent disks that the scan of the parent has met.
@@ -209,7 +251,7 @@ impl<'a> Pass<'a> {
     /// Searches a file that is not going to be read, unless it `is_same` as in a parent that was searched.
     fn holds_secret(&self, found: &Found, old: Option<&Entry>, is_same: bool) -> bool {
         let secrets = self.secrets(found).filter(|_| !(is_same && self.is_parent_screened));
-        let Some(secret) = secrets.and_then(|secrets| open(&found.path).ok()?.secret(secrets)) else { return false };
+        let Some(secret) = secrets.and_then(|secrets| open(found.place()).ok()?.secret(secrets)) else { return false };
         self.reporter.report(Event::Secret { path: &found.path, secret, was_stored: old.is_some() });
         true
     }
@@ -241,7 +283,8 @@ impl<'a> Pass<'a> {
                 }
                 Err(unreadable) => {
                     parent.unread.add(&unreadable.path);
-                    self.leave_out(&unreadable.path, FileError::Read(unreadable.error));
+                    self.cannot_list(&unreadable.path, unreadable.error, false);
+                    self.lacking.clear();
                 }
             }
         }
@@ -268,25 +311,22 @@ impl<'a> Pass<'a> {
     async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
         let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
-        let mut unchecked = Some(Room::of(self.backup.session).await);
+        self.room = Room::of(self.backup.session).await;
         let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
         for found in &mut walk {
             if self.stopped() {
                 break;
             }
             match found {
-                Ok(found) => self.found(writer, &mut parent, found).await?,
+                Ok(found) => self.found(writer, work, &mut parent, found).await?,
                 Err(unreadable) => {
-                    self.stats.lacks_root |= named.contains(&unreadable.path);
                     parent.unread.add(&unreadable.path);
-                    self.leave_out(&unreadable.path, FileError::Read(unreadable.error));
+                    self.cannot_list(&unreadable.path, unreadable.error, named.contains(&unreadable.path));
                 }
             }
             self.report_disks(&mut parent);
-            if let Some(room) = unchecked.take_if(|room| room.matters_for(self.opened)) {
-                self.check_room(room, writer, reader).await?;
-            }
             self.drain(writer, work, self.backup.options.read_concurrency).await?;
+            self.stand_in(writer, work, reader).await?;
             self.checkpoint(writer, work).await?;
         }
         if !self.stopped() {
@@ -294,29 +334,70 @@ impl<'a> Pass<'a> {
             self.report_disks(&mut parent);
             self.report_walk(&walk);
         }
-        self.drain(writer, work, 0).await
+        self.drain(writer, work, 0).await?;
+        self.stand_in(writer, work, reader).await
     }
 
-    fn gone(&mut self, keys: Vec<Bytes>) {
+    fn gone(&mut self, mut keys: Vec<Bytes>) {
+        keys.retain(|key| self.logs.get(key) != Some(&true));
         self.stats.gone += keys.len() as u64;
         self.steps.extend(keys.into_iter().map(|key| Step::Done(key, None)));
     }
 
-    async fn found(&mut self, writer: &Writer, parent: &mut ParentScan<'_>, found: Found) -> Result<(), SessionError> {
+    /// Advances the parent to a path, and returns its entry there. `None` means that the path is dealt with.
+    async fn reach(
+        &mut self,
+        parent: &mut ParentScan<'_>,
+        found: &Found,
+    ) -> Result<Option<Option<Entry>>, SessionError> {
         let key = Bytes::from(found.key.clone());
         if let Err(error) = check_key(&key) {
-            self.leave_out(&found.path, FileError::Session(error.into()));
-            return Ok(());
+            if self.gap(GapKind::Unreadable, &found.path, found.size(), false) {
+                self.leave_out(&found.path, FileError::Session(error.into()));
+            }
+            return Ok(None);
         }
         let (old, gone) = parent.until(Some(&key)).await?;
         self.gone(gone);
-        if parent.lacks_disk(&found, old.as_ref()).await? {
-            return Ok(());
+        while self.logs.first_entry().filter(|log| *log.key() < key).map(|log| log.remove()).is_some() {}
+        if found.metadata.is_dir()
+            && !found.mounted
+            && self.related.had_files(&key, old.is_some(), true).await
+            && !is_mount_point(&found.path)
+        {
+            parent.await_disk(found.path.clone());
+        }
+        if parent.lacks_disk(found, old.as_ref()).await? {
+            return Ok(None);
         }
         if found.metadata.is_placeholder() {
-            self.skipped.placeholders += 1;
-            return Ok(());
+            self.is_in_cloud(found, old.as_ref());
+            return Ok(None);
         }
+        if found.metadata.is_file() && self.logs.contains_key(&key) {
+            self.gone(Vec::from_iter(old.map(|_| key)));
+            return Ok(None);
+        }
+        if found.metadata.is_symlink() {
+            let path = String::from_utf8_lossy(&names::stored(&found.path)).into_owned();
+            let was_gap =
+                self.earlier_gaps.all().iter().any(|gap| gap.kind == GapKind::Link && is_within(&path, &gap.path));
+            if self.links.target_outside(&found.path, found.place(), was_gap).is_some() {
+                self.gap(GapKind::Link, &found.path, 0, false);
+            }
+        }
+        Ok(Some(old))
+    }
+
+    async fn found(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        parent: &mut ParentScan<'_>,
+        found: Found,
+    ) -> Result<(), SessionError> {
+        let Some(old) = self.reach(parent, &found).await? else { return Ok(()) };
+        let key = Bytes::from(found.key.clone());
         let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
         if let Some(stored) = if is_same { &old } else { &known }
@@ -327,6 +408,11 @@ impl<'a> Pass<'a> {
             (is_same, known) = (false, None);
         }
         let is_to_read = !is_same && known.is_none() && found.metadata.is_file();
+        if databases::may_be_one(found.size())
+            && Box::pin(self.database((writer, work, parent.reader), (&found, old.as_ref()), !is_to_read)).await?
+        {
+            return Ok(());
+        }
         if !is_to_read && self.holds_secret(&found, old.as_ref(), is_same) {
             self.gone(Vec::from_iter(old.map(|_| key)));
             return Ok(());
@@ -336,13 +422,19 @@ impl<'a> Pass<'a> {
             Progress::add(&self.backup.progress.bytes_read, found.size());
             return Ok(());
         }
-        let file = is_to_read.then(|| open(&found.path).map(|file| file.screened(self.secrets(&found)))).transpose();
+        if is_to_read && !self.fits(&found, writer, parent.reader).await? {
+            self.lacks_room(&found);
+            return Ok(());
+        }
+        let file = match is_to_read.then(|| open(found.place())).transpose() {
+            // There is nothing to read in an empty file, such as another program's lock.
+            Err(error) if found.size() == 0 && error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+            file => file,
+        };
         match file.and_then(|file| Ok((self.entry(&found)?, file))) {
             Ok((entry, Some(file))) => {
-                let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
-                self.opened = self.opened.saturating_add(found.size());
-                let Found { path, metadata, .. } = found;
-                self.steps.push_back(Step::Reading(Box::new(Reading { key, path, entry, old, metadata, source })));
+                let source = self.prepare(writer, file, &found);
+                self.steps.push_back(Step::Reading(Box::new(Reading { found, entry, old, source })));
                 self.reading += 1;
             }
             Ok((mut entry, None)) => {
@@ -356,10 +448,13 @@ impl<'a> Pass<'a> {
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {
                 self.gone(Vec::from_iter(old.map(|_| key)))
             }
-            // An unreadable file keeps its entry from the parent.
-            Err(error) => self.cannot_read(&found.path, error, old.as_ref()),
+            Err(error) => self.cannot_read(&found, error, old.as_ref()),
         }
         Ok(())
+    }
+
+    fn prepare(&self, writer: &Writer, file: Bounded, found: &Found) -> Preparing<Stoppable<Bounded>> {
+        writer.prepare_sparse(Stoppable { file: file.screened(self.secrets(found)), stop: self.backup.stop.clone() })
     }
 
     /// Builds an entry, still without a regular file's content.
@@ -367,7 +462,7 @@ impl<'a> Pass<'a> {
         let metadata = &found.metadata;
         let kind = kind(metadata);
         let mut entry = match kind {
-            Kind::Symlink => Entry::symlink(names::slashed(&found.path.read_link()?).into_owned()),
+            Kind::Symlink => Entry::symlink(names::slashed(&found.place().read_link()?).into_owned()),
             kind => Entry::inline(kind, Bytes::new()),
         };
         if found.above && simulated::is_on() {
@@ -378,7 +473,7 @@ impl<'a> Pass<'a> {
         entry.mode = metadata.mode() & 0o7777;
         entry.mtime_ns = metadata.mtime_ns();
         let linked = (metadata.nlink() > 1 && !metadata.is_dir()).then(|| self.file_system(metadata.dev()));
-        let (xattrs, lacking) = match xattrs(&found.path, &self.backup.source.filter.excludes.xattrs) {
+        let (xattrs, lacking) = match xattrs(found.place(), &self.backup.source.filter.excludes.xattrs) {
             Ok(Xattrs { kept, lacking }) => {
                 let mut lacking = lacking.into_iter();
                 (kept, lacking.next().map(|(name, why)| FileError::XattrsDropped(name, lacking.len(), why)))
@@ -391,7 +486,7 @@ impl<'a> Pass<'a> {
         // The folders above the named paths were not asked for, so they get no warning.
         let lacking = lacking.filter(|_| !found.above);
         let lacks_xattrs = lacking.is_some();
-        if let Some(reason) = lacking {
+        if let Some(reason) = lacking.filter(|_| self.gap(GapKind::Attributes, &found.path, 0, false)) {
             self.leave_out(&found.path, reason);
         }
         let (ctime_ns, inode) = stamp(metadata);
@@ -416,6 +511,15 @@ impl<'a> Pass<'a> {
         }
         attributes.give(&mut entry);
         Ok(entry)
+    }
+
+    /// An entry with only the mode and the time of a regular file.
+    fn bare_entry(Found { metadata, .. }: &Found) -> Entry {
+        Entry {
+            mode: metadata.mode() & 0o7777,
+            mtime_ns: metadata.mtime_ns(),
+            ..Entry::inline(Kind::File, Bytes::new())
+        }
     }
 
     /// Numbers the file systems within this backup, because device numbers may change at reboot.
@@ -448,31 +552,57 @@ impl<'a> Pass<'a> {
     }
 
     async fn take(&mut self, writer: &mut Writer, work: &mut Work, file: Reading) -> Result<(), SessionError> {
-        let Reading { key, path, entry, old, metadata, source } = file;
-        let name = name_in(&self.journal, &key, &metadata);
-        let content = match self.upload(writer, work, (source, name), old.as_ref()).await {
-            Ok(content) => content,
-            Err(SessionError::Source(error)) => {
-                let Some(secret) = Secret::behind(&error) else {
-                    self.cannot_read(&path, error, old.as_ref());
-                    return Ok(());
-                };
-                self.reporter.report(Event::Secret { path: &path, secret, was_stored: old.is_some() });
-                self.stats.gone += u64::from(old.is_some());
-                return if old.is_some() { writer.draw(&mut work.draft, key, None).await } else { Ok(()) };
-            }
-            Err(error) => return Err(error),
-        };
-        if self.stopped() && content.size() < metadata.len() {
-            // A partial file gets no entry. The next backup finds its chunks already sent.
-            return Ok(());
+        let Reading { found, entry, old, source } = file;
+        let Some(content) = self.content(writer, work, (&found, old.as_ref()), source).await? else { return Ok(()) };
+        if !is_unmodified(found.place(), &found.metadata) && !is_scratch(&found.key) {
+            return Box::pin(self.read_again((writer, work), (found, old), (entry, content))).await;
         }
-        if !is_unmodified(&path, &metadata) {
-            self.reporter.report(Event::ChangedWhileRead(&path));
-        }
-        self.count(old.is_some(), false, content.size());
+        self.draw_file(writer, work, (found.key.into(), old.is_some()), entry, content).await
+    }
+
+    async fn draw_file(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        (key, was_there): (Bytes, bool),
+        entry: Entry,
+        content: Taken,
+    ) -> Result<(), SessionError> {
+        self.count(was_there, false, content.size());
         Progress::add(&self.backup.progress.files, 1);
         writer.draw_file(&mut work.draft, key, entry, content).await
+    }
+
+    /// Uploads a file. `None` means that it gets no new entry, and that the reason is dealt with.
+    async fn content(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        (found, old): (&Found, Option<&Entry>),
+        source: Preparing<Stoppable<Bounded>>,
+    ) -> Result<Option<Taken>, SessionError> {
+        let name = name_in(&self.journal, &found.key, &found.metadata);
+        match self.upload(writer, work, (source, name), old).await {
+            // The next backup finds the chunks of a partial file already sent.
+            Ok(content) if self.stopped() && content.size() != found.metadata.len() => {}
+            Ok(content) => return Ok(Some(content)),
+            Err(SessionError::OverQuota(_)) => {
+                self.room = Room::used_up(self.backup.session);
+                self.lacks_room(found);
+            }
+            Err(SessionError::Source(error)) => match Secret::behind(&error) {
+                None => self.cannot_read(found, error, old),
+                Some(secret) => {
+                    self.reporter.report(Event::Secret { path: &found.path, secret, was_stored: old.is_some() });
+                    if old.is_some() {
+                        self.stats.gone += 1;
+                        writer.draw(&mut work.draft, found.key.clone().into(), None).await?;
+                    }
+                }
+            },
+            Err(error) => return Err(error),
+        }
+        Ok(None)
     }
 
     /// Uploads a file's chunks, with checkpoints on the way. It goes on where an earlier run has made its last.
@@ -528,11 +658,14 @@ impl<'a> Pass<'a> {
     ) -> Result<ListedSnapshot, SessionError> {
         let header = Snapshot {
             complete,
-            left_out: self.stats.left_out,
+            left_out: self.stats.gaps.open().map(|gap| gap.count).sum(),
             new_bytes: self.backup.progress.bytes_new.load(Ordering::Relaxed),
             took_ms: work.begun.elapsed().as_millis() as u64,
             ..work.header.clone()
         };
+        if complete {
+            writer.draw_gaps(&mut work.draft, &self.stats.gaps, header.time_ms).await?;
+        }
         let kept = writer.keep(&mut work.draft, header, work.replaces.take()).await?;
         work.replaces = Some(kept.key.clone());
         Ok(kept)
@@ -545,16 +678,5 @@ impl<'a> Pass<'a> {
         }
         self.keep(writer, work, false).await?;
         checkpoint(writer, &self.backup.progress, self.reporter).await
-    }
-
-    fn leave_out(&mut self, path: &Path, reason: FileError) {
-        leave_out(self.reporter, &mut self.stats.left_out, path, reason);
-    }
-
-    /// A locked file that has no earlier version is missing, and each backup says so.
-    fn cannot_read(&mut self, path: &Path, error: io::Error, old: Option<&Entry>) {
-        if !(old.is_some() && potluck_proto::os::is_in_use(&error) && self.skipped.is_locked_again(path)) {
-            self.leave_out(path, FileError::Read(error));
-        }
     }
 }

@@ -1,16 +1,14 @@
-//! Snapshots of this machine under another host name or list of paths, which may have some of the same files.
+//! Snapshots of this machine with another list of paths, which may have some of the same files.
 //!
-//! They only save reading: a new snapshot takes the contents of unchanged files from them, and nothing else.
+//! A new snapshot takes the contents of unchanged files from them, and the last version of what it cannot read.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::path::Path;
 
 use bytes::Bytes;
 
+use super::parent::{is_alike, is_within, was_mounted};
 use super::stat::if_unchanged;
 use crate::archive::walk::Found;
-use crate::os::NameBytes;
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
@@ -20,44 +18,54 @@ use crate::vault::tree::Root;
 const MOST: usize = 8;
 
 /// Newest first.
-#[derive(Default)]
-pub(super) struct Related(Vec<(Root, Reader)>);
+#[derive(Clone, Default)]
+pub(super) struct Related(Vec<Other>);
+
+#[derive(Clone)]
+struct Other {
+    tree: Root,
+    reader: Reader,
+    /// It is complete, and newer than the parent.
+    outranks_parent: bool,
+}
 
 impl Related {
     /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
-    pub(super) fn of(session: &Session, state: &State, kept: &[ListedSnapshot], header: &Snapshot) -> Self {
-        let is_within =
-            |inner: &Bytes, outer: &Bytes| Path::new(&OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer));
+    pub(super) fn of(
+        session: &Session,
+        state: &State,
+        kept: &[ListedSnapshot],
+        header: &Snapshot,
+        parent: &Snapshot,
+    ) -> Self {
         let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
-        let is_alike = |other: &Snapshot| {
-            (&other.host, other.device, &other.paths) == (&header.host, header.device, &header.paths)
-        };
-        let mut lists = BTreeSet::new();
+        let (mut lists, now_ms) = (BTreeSet::new(), session.now_ms());
         let related = kept
             .iter()
             .rev()
             .filter(|kept| session.trusts(kept))
             .map(|kept| &kept.snapshot)
-            .take_while(|other| !(other.complete && is_alike(other)))
+            .take_while(|other| !(other.complete && is_alike(other, header) && !other.is_ahead(now_ms)))
             .filter(|other| {
-                !is_alike(other) && other.device.map_or(other.host == header.host, |device| device == session.device())
+                !is_alike(other, header)
+                    && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        Self(
-            related
-                .take(MOST)
-                .map(|other| (other.files.clone(), session.reader(&state.at(other)).with_catalog()))
-                .collect(),
-        )
+        let other = |other: &Snapshot| Other {
+            tree: other.files.clone(),
+            reader: session.reader(&state.at(other)).with_catalog(),
+            outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
+        };
+        Self(related.take(MOST).map(other).collect())
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
-        self.0.iter().map(|(tree, _)| tree.clone())
+        self.0.iter().map(|other| other.tree.clone())
     }
 
     /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
-        for (number, (_, reader)) in self.0.iter().enumerate() {
+        for (number, Other { reader, .. }) in self.0.iter().enumerate() {
             match reader.get(&found.key).await {
                 Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
@@ -69,5 +77,38 @@ impl Related {
             }
         }
         None
+    }
+
+    /// The snapshots whose version of a path counts before the parent's.
+    pub(super) fn standing_in(&self, is_in_parent: bool) -> impl DoubleEndedIterator<Item = &Reader> {
+        self.0.iter().filter(move |other| other.outranks_parent || !is_in_parent).map(|other| &other.reader)
+    }
+
+    /// The first of them that has a key, with its entry.
+    pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
+        for reader in self.standing_in(is_in_parent) {
+            if let Ok(Some(entry)) = reader.get(key).await {
+                return Some((reader, entry));
+            }
+        }
+        None
+    }
+
+    /// The mount points with files below a folder, in the newest snapshot that has the folder.
+    pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
+        let Some((reader, _)) = self.newest(folder, false).await else { return Vec::new() };
+        let (mut scan, mut last, mut all) = (reader.scan(Bytes::copy_from_slice(folder)), None::<Bytes>, Vec::new());
+        while let Ok(Some((key, entry))) = scan.next().await {
+            all.extend(last.filter(|above| key.starts_with(above)));
+            last = was_mounted(&entry).then_some(key);
+        }
+        all
+    }
+
+    /// Whether the first of them that has a folder has files in it. With `on_a_disk`, it must be a mount point too.
+    pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool, on_a_disk: bool) -> bool {
+        let newest = self.newest(folder, is_in_parent).await.filter(|(_, entry)| !on_a_disk || was_mounted(entry));
+        let Some(Ok(mut listing)) = newest.map(|(reader, _)| reader.list(folder)) else { return false };
+        matches!(listing.next().await, Ok(Some(_)))
     }
 }

@@ -8,13 +8,16 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use potluck_proto::os::canonical;
 
+use super::links::Links;
 use crate::archive::error::StoreError;
-use crate::archive::filter::{Excludes, Filter};
+use crate::archive::filter::{Excludes, Filter, Image};
+use crate::archive::local::is_empty_folder;
 use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
-use crate::os::names;
+use crate::os::metadata::lstat;
+use crate::os::{FileIdentity, names};
 use crate::session::SessionError;
 use crate::vault::path::{self, PATH_LIMIT};
 
@@ -72,6 +75,33 @@ impl<'a> Source<'a> {
             .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.awaits_disk(&missing.path))
             .collect();
         self
+    }
+
+    /// Reads the files of `folder` from a snapshot that the file system has made of it, and shows at `image`. The
+    /// backup records their paths in `folder`. Fails if the image is empty, as when it is not mounted.
+    pub fn reading_from(mut self, folder: &Path, image: &Path) -> Result<Self, StoreError> {
+        let real = |path: &Path| canonical(path).map_err(|error| StoreError::Unreadable(path.into(), error));
+        let (folder, place) = (real(folder)?, real(image)?);
+        let device = lstat(&folder).map_err(|error| StoreError::Unreadable(folder.clone(), error))?.dev();
+        if !place.is_dir() || is_empty_folder(&place) || folder.starts_with(&place) {
+            return Err(StoreError::Unreadable(place, std::io::Error::other("it shows no snapshot of that folder")));
+        }
+        self.filter.images.push(Image { folder, device, place });
+        Ok(self)
+    }
+
+    /// The links that lead out of the backup, at or up to so many `levels` below a path. Each comes with its target.
+    #[must_use]
+    pub fn links_out(&self, path: &Path, levels: usize) -> Vec<(PathBuf, PathBuf)> {
+        let mut found = Vec::new();
+        self.links().search(path, levels, &mut found);
+        found.sort();
+        found
+    }
+
+    pub(super) fn links(&self) -> Links<'_> {
+        let named = self.roots.iter().chain(self.missing.iter().map(|missing| &missing.path));
+        Links::new(named.map(PathBuf::as_path).collect(), &self.filter.patterns)
     }
 
     /// Whether a disk that is missing at this place may come back.
@@ -244,5 +274,29 @@ mod tests {
         let Named { roots: found, missing, .. } = roots(&named).unwrap();
         let missing: Vec<PathBuf> = missing.into_iter().map(|missing| missing.path).collect();
         assert_eq!((found, missing), (vec![root.join("a")], vec![root.join("missing")]));
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn only_links_to_a_members_own_files_are_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path().canonicalize().unwrap();
+        ["home/.wine", "home/deep", "disk", "empty"]
+            .iter()
+            .for_each(|path| fs::create_dir_all(top.join(path)).unwrap());
+        fs::write(top.join("disk/thesis"), "x").unwrap();
+        std::os::unix::fs::symlink("home", top.join("alias")).unwrap();
+        let wanted = [("Pictures", "../disk"), ("deep/thesis", "../../disk/thesis"), ("usb", "/media/absent-disk")];
+        let others =
+            [(".wine/d", "../../disk"), ("in", "deep"), ("back", "../alias/deep"), ("up", ".."), ("sh", "/bin/sh")];
+        for (link, target) in wanted.iter().chain(&others).chain(&[("dead", "../gone"), ("void", "../empty")]) {
+            std::os::unix::fs::symlink(target, top.join("home").join(link)).unwrap();
+        }
+        let found = Source::files(&[top.join("home")]).unwrap().links_out(&top.join("home"), 2);
+        assert!(
+            found.iter().map(|(link, _)| link.clone()).eq(wanted.map(|(link, _)| top.join("home").join(link))),
+            "{found:?}"
+        );
+        assert_eq!(found[0].1, top.join("disk"));
     }
 }

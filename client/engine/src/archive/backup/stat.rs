@@ -32,6 +32,7 @@ pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
     };
     let (ctime_ns, inode) = stamp(metadata);
     let is_untouched = kind(metadata) == old.kind
+        && Attributes::doubt(old).is_none()
         && (!metadata.is_file() || old.size == metadata.len())
         && old.mtime_ns == metadata.mtime_ns()
         && attributes.ctime_ns == ctime_ns

@@ -211,7 +211,7 @@ impl<'a> Files<'a> {
     }
 
     /// Whether the file at `place` has the entry's content.
-    async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
+    pub(super) async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         let there = fs::symlink_metadata(place).ok().filter(|there| there.is_file() && there.len() == entry.size);
         let Some(there) = there else { return Ok(false) };
         if there.is_placeholder() {

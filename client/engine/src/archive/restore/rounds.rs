@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::files::Files;
 use super::finished::Finished;
+use super::logs;
 use super::places::{Change, Places};
 use super::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, RestoreError, wants_nodes};
@@ -87,6 +88,8 @@ pub(super) struct Rounds<'a> {
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
     failure: Option<(Bytes, FileError)>,
+    /// The keys of the logs that go with their databases, until the round has passed them.
+    logs: HashSet<Bytes>,
 }
 
 impl<'a> Rounds<'a> {
@@ -107,12 +110,13 @@ impl<'a> Rounds<'a> {
             deferred: Deferred::default(),
             named: HashSet::new(),
             failure: None,
+            logs: HashSet::new(),
         }
     }
 
     /// Restores one file or link at exactly `place`.
     pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
-        match self.files.make(entry, place).await {
+        match self.make_with_logs(&key, &entry, place).await {
             Ok(()) => Ok(self.end()),
             Err(error) => Err(self.error(Some(key), error)),
         }
@@ -239,7 +243,7 @@ impl<'a> Rounds<'a> {
         if entry.kind == Kind::Dir {
             self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
         }
-        if wanted == Wanted::No {
+        if self.logs.remove(&key) || wanted == Wanted::No {
             return Ok(());
         }
         self.files.stats.any_wanted |= wanted == Wanted::Yes;
@@ -256,10 +260,14 @@ impl<'a> Rounds<'a> {
             self.files.stats.incomplete += 1;
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
+        // An error shows again when the file is made.
+        let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await;
+        let is_plain = logs.as_ref().is_ok_and(Vec::is_empty);
+        self.logs.extend(logs.into_iter().flatten().filter_map(|(key, _, entry)| entry.map(|_| key)));
         match job.entry.kind {
             Kind::Dir => {}
             Kind::Symlink => self.deferred.links.push(job),
-            _ if self.files.is_small(&job.entry, &job.place) => {
+            _ if is_plain && self.files.is_small(&job.entry, &job.place) => {
                 self.stream.get_or_insert_with(|| self.reader.stream_all([])).add(job.entry.clone());
                 self.small_bytes += job.entry.size;
                 self.small.push_back(job);
@@ -294,8 +302,25 @@ impl<'a> Rounds<'a> {
     }
 
     async fn make(&mut self, job: Job) -> Result<(), FileError> {
-        let made = self.files.make(job.entry.clone(), &job.place).await;
+        let made = self.make_with_logs(&job.key, &job.entry, &job.place).await;
         self.settle(job, made)
+    }
+
+    async fn make_with_logs(&mut self, key: &[u8], entry: &Entry, place: &Path) -> Result<(), FileError> {
+        let (logs, kept) = (logs::of(self.reader, key, entry, place).await?, self.files.stats.kept);
+        // With the same file, a newer log is all that differs.
+        let has_newer_log = logs.iter().any(|(_, log, _)| log.exists()) && place.exists();
+        self.files.make(entry.clone(), place).await?;
+        if self.files.stats.kept > kept || (self.options.keep && has_newer_log) {
+            return Ok(());
+        }
+        for log in logs {
+            self.files.set_aside(&log, self.options.dry_run).await?;
+            if let (_, place, Some(entry)) = log {
+                self.files.make(entry, &place).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn make_late(&mut self, job: Job) -> Result<(), FileError> {

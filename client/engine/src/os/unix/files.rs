@@ -44,6 +44,25 @@ pub(crate) fn open_direct(path: &Path) -> Option<File> {
     File::options().write(true).custom_flags(flags).open(path).ok().filter(|_| flags != 0)
 }
 
+/// A copy without a name that shares the file's blocks. It lies beside the file, or else in the folder `scratch`.
+#[cfg(target_os = "linux")]
+pub(crate) fn clone(path: &Path, scratch: &Path) -> io::Result<File> {
+    let (source, flags) = (open_unfollowed(path)?, OFlags::TMPFILE.bits() as i32);
+    let clone_in = |folder: &Path| {
+        let clone = File::options().read(true).write(true).mode(0o600).custom_flags(flags).open(folder)?;
+        Ok(rustix::fs::ioctl_ficlone(&clone, &source).map(|()| clone)?)
+    };
+    clone_in(scratch).or_else(|error| path.parent().map_or(Err(error), clone_in))
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn clone(path: &Path, scratch: &Path) -> io::Result<File> {
+    let folder = tempfile::tempdir_in(scratch)?;
+    let flags = rustix::fs::CloneFlags::NOOWNERCOPY;
+    rustix::fs::fclonefileat(open_unfollowed(path)?, File::open(folder.path())?, "clone", flags)?;
+    File::options().read(true).write(true).open(folder.path().join("clone"))
+}
+
 /// The size of a file's disk and its free bytes.
 pub(crate) fn space(file: &File) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::fstatvfs(file)?;

@@ -58,6 +58,11 @@ pub(crate) fn open_direct(_: &Path) -> Option<File> {
     None
 }
 
+/// NTFS cannot share blocks between files.
+pub(crate) fn clone(_: &Path, _: &Path) -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Only mounts ask.
 pub(crate) fn space(_: &File) -> io::Result<(u64, u64)> {
     Err(ErrorKind::Unsupported.into())

@@ -1,10 +1,12 @@
 //! A vault's earlier states, from the heads that its replicas keep. The nodes date them, so no device can backdate one.
 
+use std::collections::BTreeSet;
+
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::DeviceId;
 
-use crate::session::{Freshness, Session, SessionError, State};
+use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 
 /// States that are loaded at once.
 const AT_ONCE: usize = 16;
@@ -111,6 +113,28 @@ impl Past {
         let mut states = self.states(kept.collect()).await;
         states.dedup_by_key(|state| state.root.as_ref().map(|root| root.id));
         states
+    }
+
+    /// The complete snapshots that only the history lists, and that the vault's delay still keeps. The oldest comes
+    /// first.
+    pub async fn forgotten(&self, now: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        if self.session.guard().delay.is_zero() {
+            return Ok(Vec::new());
+        }
+        let listed = self.session.snapshots_that_are_listed(now).await?.0;
+        let mut known = BTreeSet::from_iter(listed.iter().map(ListedSnapshot::identity));
+        let (mut trees, mut forgotten) = (BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]), Vec::new());
+        // The newest list that has a snapshot knows where its data lay last.
+        for state in self.states(self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect()).await
+        {
+            if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
+                let (then, _) = self.session.snapshots_that_are_listed(&state).await.unwrap_or_default();
+                forgotten
+                    .extend(then.into_iter().filter(|kept| kept.snapshot.complete && known.insert(kept.identity())));
+            }
+        }
+        forgotten.sort_by_key(|kept| kept.snapshot.made_ms(self.session.now_ms()));
+        Ok(forgotten)
     }
 
     /// The newest state whose commit and list of snapshots can be read.

@@ -606,6 +606,11 @@ impl VaultFolder {
         is_vault_folder(|file| above.join(file).is_file()).then_some(above)
     }
 
+    /// The folder of what this computer's devices of the vault share.
+    pub(in crate::session) fn of_computer(&self) -> &Path {
+        self.owners().unwrap_or(&self.path)
+    }
+
     /// The folder of the catalog. A nightly device shares its owner's.
     pub(in crate::session) fn catalog(&self) -> PathBuf {
         self.owners().unwrap_or(&self.path).join(CATALOG)

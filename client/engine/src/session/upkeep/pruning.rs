@@ -81,6 +81,16 @@ pub struct Pruned {
     pub sweep: u64,
 }
 
+impl Session {
+    /// The bytes that backups have added within the last delay. It is 0 if the snapshots cannot be listed.
+    pub(crate) async fn growth_in_one_delay(&self, state: &State) -> u64 {
+        let since_ms = self.now_ms().saturating_sub(self.guard().delay.as_millis() as u64);
+        let (kept, _) = self.snapshots_that_are_listed(state).await.unwrap_or_default();
+        let lately = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
+        lately.map(|kept| kept.snapshot.new_bytes).fold(0, u64::saturating_add)
+    }
+}
+
 pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dead: f64) -> Result<Plan, SessionError> {
     let needed = session.needed(state).await;
     let (mut plan, mut sparse) =
@@ -97,7 +107,7 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
         sparse.extend((unused as f64 > dead * f64::from(data_len)).then_some(Sparse { stripe, live, dead: unused }));
     };
     session.each_stripe(&needed, &mut take).await;
-    let room = if sparse.is_empty() { 0 } else { session.room_to_move().await };
+    let room = if sparse.is_empty() { 0 } else { session.room_to_move(session.growth_in_one_delay(state).await).await };
     plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
     for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
         plan.sparse.insert(stripe);

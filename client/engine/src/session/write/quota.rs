@@ -16,6 +16,9 @@ const MOVED_ABOVE: u64 = 8 << 20;
 /// A nightly recode leaves one part in so many of the quota and of the cluster's room.
 const KEPT_FREE: u64 = 3;
 
+/// Large files that do not all fit leave one part in so many of the quota, for the small files of the next nights.
+const RESERVED: u64 = 50;
+
 /// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
@@ -31,6 +34,22 @@ impl Quota {
     pub fn room(&self, scheme: Scheme) -> u64 {
         let left = self.limit.saturating_sub(self.used);
         (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
+    }
+
+    /// File bytes that are kept for small files.
+    pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
+        Self { used: 0, ..self }.room(scheme) / RESERVED
+    }
+
+    /// File bytes that a prune may move although their old copies stay for a delay, in which backups add `growth`.
+    fn room_to_move_early(self, scheme: Scheme, growth: u64) -> u64 {
+        let room = self.room(scheme);
+        match room.saturating_sub(growth.max(room / 2).max(5 * self.reserve(scheme))) {
+            // No backup fits anyway.
+            _ if room == 0 => MOVED_ABOVE * scheme.k() as u64,
+            // A little always moves, so that stripes with hardly any live data are freed.
+            spare => spare.max(room / 10),
+        }
     }
 
     /// File bytes that may go from an `old` scheme to a `new` one unasked. Data that does not grow by it needs the room
@@ -113,14 +132,19 @@ impl Session {
     }
 
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
-    pub(crate) async fn room_to_move(&self) -> u64 {
+    ///
+    /// `growth` is what the backups of one delay add.
+    pub(crate) async fn room_to_move(&self, growth: u64) -> u64 {
         let scheme = self.scheme_for_now();
         // Data that is moved while many nodes sleep would lose parity for good.
         if self.cluster().count_reached() < self.scheme().degraded_minimum() && scheme != self.scheme() {
             return 0;
         }
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
-        let by_quota = quota.map(|quota| quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64));
+        let by_quota = quota.map(|quota| match self.guard().delay.is_zero() {
+            true => quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64),
+            false => quota.room_to_move_early(scheme, growth),
+        });
         let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
         room_on_disks(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
@@ -204,6 +228,13 @@ mod tests {
             Quota { limit: 1500, used: 1200 }.room_to_recode(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap())
         };
         assert_eq!([room(1, 2), room(2, 2)], [80, 0]);
+    }
+
+    #[test]
+    fn under_a_delay_a_prune_leaves_the_room_of_the_next_backups() {
+        let moves = |used, growth| Quota { limit: 2000, used }.room_to_move_early(Scheme::new(1, 1).unwrap(), growth);
+        assert_eq!([moves(1000, 0), moves(1000, 400), moves(1000, 900), moves(1800, 0)], [250, 100, 50, 10]);
+        assert_eq!(moves(2000, 0), MOVED_ABOVE);
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::session::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::Gaps;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{self, Change, Root};
 use crate::vault::{VaultError, seal, unwritable};
@@ -93,8 +94,25 @@ pub(in crate::session) fn trusts(session: &Session, kept: &ListedSnapshot) -> bo
 }
 
 impl Session {
+    /// What a snapshot of this state lacks, or holds in doubt. If its record cannot be read, the gaps have no names.
+    pub async fn gaps(&self, state: &State, snapshot: &Snapshot) -> Gaps {
+        let recorded = self.recorded_gaps(state, snapshot).await;
+        recorded.ok().flatten().unwrap_or_else(|| Gaps::unnamed(snapshot.left_out))
+    }
+
+    pub(crate) async fn recorded_gaps(&self, state: &State, snapshot: &Snapshot) -> Result<Option<Gaps>, SessionError> {
+        let reader = self.reader(&state.at(snapshot));
+        let mut scan = reader.scan(Bytes::new());
+        while let Some((_, entry)) = scan.next().await? {
+            if entry.kind == Kind::Dir {
+                return Ok(Gaps::of(&entry, snapshot.time_ms));
+            }
+        }
+        Ok(None)
+    }
+
     /// The same for all entries with the same kind and bytes.
-    pub(crate) fn content_id(&self, entry: &Entry) -> impl Ord + use<> {
+    pub(crate) fn content_id(&self, entry: &Entry) -> impl Ord + std::hash::Hash + use<> {
         entry.content_id(&self.inner.keys)
     }
 
@@ -185,7 +203,7 @@ impl Reader {
 #[derive(Debug, Default)]
 pub struct Draft {
     files: Root,
-    /// Changes that are not in the tree yet, in order.
+    /// Changes that are not in the tree yet.
     changes: Vec<Change>,
     /// The chunks of the large files among them, by position, and the number of their references.
     unlisted: (Vec<(usize, ContentBuilder)>, usize),
@@ -218,7 +236,7 @@ impl Writer {
         self.upload.file(source, old, progress).await
     }
 
-    /// Sets or removes an entry in a draft. Keys must come in order.
+    /// Sets or removes an entry in a draft. The last change of a key counts. Keys in order cost the least.
     pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
         entry.iter().try_for_each(|entry| check_attributes(&key, entry))?;
         draft.changes.push((key, entry));
@@ -254,7 +272,27 @@ impl Writer {
                 self.fill_in(entry, Taken::Chunks(content)).await?;
             }
         }
+        changes.reverse();
+        changes.sort_by(|left, right| left.0.cmp(&right.0));
+        changes.dedup_by(|left, right| left.0 == right.0);
         draft.files = tree::apply(&mut self.upload, &keys, &draft.files, changes).await?;
+        Ok(())
+    }
+
+    /// Records the gaps of a finished draft, whose snapshot will have this time.
+    pub(crate) async fn draw_gaps(&mut self, draft: &mut Draft, gaps: &Gaps, time_ms: u64) -> Result<(), SessionError> {
+        if gaps.all().is_empty() {
+            return Ok(());
+        }
+        self.fold_draft(draft).await?;
+        let mut scan = tree::Scan::new(&self.session.inner.keys, &draft.files, Bytes::new());
+        while let Some((key, mut entry)) = scan.next(&self.upload).await? {
+            if entry.kind == Kind::Dir {
+                gaps.give(&mut entry, time_ms);
+                draft.changes.push((key, Some(entry)));
+                break;
+            }
+        }
         Ok(())
     }
 

@@ -6,31 +6,35 @@ use super::sealers::{Prepared, Sealed};
 use super::writer::{Preparing, Writer};
 use crate::session::{Journal, SessionError};
 
-/// The new chunks of a file, once they are compressed. It never exceeds what an upload would store.
+/// The new chunks of a file, once they are compressed.
 pub(crate) struct Weight<'a> {
     pub(crate) bytes: u64,
-    /// It has the chunks that were counted. Once it has failed, all further ones count as duplicates.
-    journal: &'a Journal,
+    /// It has the chunks that were counted. Once it has failed, all further ones count as duplicates. Without it,
+    /// none does.
+    journal: Option<&'a Journal>,
 }
 
 impl<'a> Weight<'a> {
-    pub(crate) fn new(journal: &'a Journal) -> Self {
+    pub(crate) fn new(journal: Option<&'a Journal>) -> Self {
         Self { bytes: 0, journal }
     }
 
     fn add(&mut self, chunk: &Sealed) {
         let Sealed::New(new) = chunk else { return };
-        let name = self.journal.name(&[b"weighed", new.id.as_bytes()]);
-        if !self.journal.has_failed() && !self.journal.has(name) {
-            self.journal.set(name, &[]);
-            self.bytes += new.stored_len() as u64;
-        }
-        self.journal.save_if_due();
+        let is_first = self.journal.is_none_or(|journal| {
+            let name = journal.name(&[b"weighed", new.id.as_bytes()]);
+            let is_first = !journal.has_failed() && !journal.has(name);
+            journal.set(name, &[]);
+            journal.save_if_due();
+            is_first
+        });
+        self.bytes += if is_first { new.stored_len() as u64 } else { 0 };
     }
 }
 
 impl Writer {
-    /// Adds a file to the `weight`, and stops beyond `most` bytes. Without an index any chunk may be in the vault.
+    /// Adds a file to the `weight`, and stops beyond `most` bytes. Without an index any chunk may be in the vault, so a
+    /// weight with a journal, which must not be too high, stays as it is.
     pub(crate) async fn weigh<R: Read + Send + 'static>(
         &self,
         source: Preparing<R>,
@@ -38,8 +42,8 @@ impl Writer {
         most: u64,
     ) -> Result<(), SessionError> {
         match source.ready().await? {
-            _ if self.upload.index().is_none() => {}
-            Prepared::Inline(_) => {}
+            _ if self.upload.index().is_none() && weight.journal.is_some() => {}
+            Prepared::Inline(entry) => weight.bytes += entry.size,
             Prepared::Single(chunk, _) => weight.add(&chunk),
             Prepared::Longer(mut intake) => {
                 let mut has_ended = false;

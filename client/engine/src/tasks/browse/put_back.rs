@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::Source;
+use crate::archive::databases;
 use crate::archive::local::Bounded;
 use crate::archive::{Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
 use crate::dates;
@@ -69,6 +70,7 @@ impl PutBack<'_> {
             && !there.is_placeholder()
             && there.len() == entry.size
             && entry.kind == Kind::File
+            && !databases::has_log(&place)
             && let Ok(file) = File::open(&place)
             && self.source.reader.matches(entry, Bounded::new(file, &there)).await.is_ok_and(|is_same| is_same)
         {

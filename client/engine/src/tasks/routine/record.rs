@@ -23,6 +23,9 @@ const SUFFIX: &str = ".toml";
 /// Longest record, in bytes.
 const FILE_LIMIT: u64 = 16 << 10;
 
+/// Most characters of an error that are kept.
+const WHY_LIMIT: usize = 600;
+
 /// One profile's backups into one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -54,6 +57,8 @@ pub enum News<'a> {
     Installed,
     /// It has run. A run that `is_scheduled` begins a record, and any other only continues one.
     Ran { done: &'a [Done], is_scheduled: bool },
+    /// The same, with the `errors` that have ended steps.
+    Met { done: &'a [Done], is_scheduled: bool, errors: &'a [(StepId, String)] },
 }
 
 /// A record that cannot be read or written.
@@ -131,14 +136,15 @@ impl Record {
         let path = Self::path(vault, profile)?;
         let mut record = match (Self::read(&path), news) {
             (Ok(Some(record)), _) => record,
-            (Ok(None), News::Ran { is_scheduled: false, .. }) => return Ok(()),
+            (Ok(None), News::Ran { is_scheduled: false, .. } | News::Met { is_scheduled: false, .. }) => return Ok(()),
             _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
         };
         match news {
             // The timer is found by this spelling of the path.
             News::Installed => record.profile = profile.into(),
-            News::Ran { done, .. } => {
-                let why = backups.iter().find_map(|number| why_not(done, *number));
+            News::Ran { done, .. } | News::Met { done, .. } => {
+                let errors = if let News::Met { errors, .. } = news { errors } else { &[] };
+                let why = backups.iter().find_map(|number| why_not(done, errors, *number));
                 record.succeeded_ms = if why.is_none() { Some(now_ms) } else { record.succeeded_ms };
                 record.failure = why.map(|why| Failure { ended_ms: now_ms, why });
             }
@@ -148,14 +154,19 @@ impl Record {
 }
 
 /// Why the backup with this number has not gone well, if it has not.
-fn why_not(done: &[Done], number: usize) -> Option<String> {
-    let backup = done.iter().find(|done| done.step == StepId { kind: StepKind::Backup, number });
+fn why_not(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<String> {
+    let step = StepId { kind: StepKind::Backup, number };
+    let (backup, error) = (done.iter().find(|done| done.step == step), errors.iter().rfind(|(id, _)| *id == step));
     Some(match backup.map(|done| (done.ending, done.ending.code)) {
-        Some((ending, _)) if ending.went_well() => return None,
+        // The snapshot's gaps say what had no room.
+        Some((ending, _)) if ending.went_well() || (ending.lacks_room() && !ending.lacks_root) => return None,
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
         Some((_, ExitCode::Unavailable)) => "too few machines answered".into(),
         None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),
         None | Some((_, ExitCode::Interrupted)) => "it was interrupted".into(),
-        Some((_, code)) => format!("its exit code was {code}"),
+        Some((_, code)) => match error {
+            Some((_, text)) => text.trim_end_matches('.').chars().take(WHY_LIMIT).collect(),
+            None => code.meaning().into(),
+        },
     })
 }

@@ -14,6 +14,14 @@ pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionE
     Ok((lags(&vault)? && vault.needs_passphrase()? == Some(false)).then_some((home, vault)))
 }
 
+/// Whether a vault has data without any spare copy, which this machine could spread if there were more nodes.
+#[must_use]
+pub fn awaits_friends(vault: &VaultFolder) -> bool {
+    vault.weakest_coded(2).is_some_and(|coded| coded.m() == 0)
+        && vault.profile().is_ok_and(|profile| profile.scheme.is_none_or(|chosen| chosen.m() > 0))
+        && vault.needs_passphrase().is_ok_and(|needs| needs == Some(false))
+}
+
 /// The vault whose nightly profile this is.
 #[must_use]
 pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {

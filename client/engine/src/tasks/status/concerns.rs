@@ -27,8 +27,11 @@ pub(super) enum Kind {
     Deleted,
     Overdue,
     Failed,
+    Gap,
     Staged,
+    Gateway,
     Timer,
+    Unsaved,
 }
 
 /// A reason to be careful.
@@ -108,7 +111,7 @@ fn overdue(ms: u64, now_ms: u64) -> Option<String> {
     (age > OVERDUE_MS).then(|| human::span(Duration::from_millis(age)))
 }
 
-fn run(profile: &Path) -> String {
+pub(super) fn run(profile: &Path) -> String {
     format!("'potluck run {}'", human::path(profile))
 }
 
@@ -153,6 +156,13 @@ pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms
         }
     }
     concerns
+}
+
+/// The concern about a gateway that the agent should run.
+pub(super) fn of_gateway() -> Concern {
+    let text = "this computer's gateway is down, so the programs that use it store nothing";
+    let advice = "Repeat its 'potluck serve' with all its flags: that starts it, or says why not.";
+    Concern { kind: Kind::Gateway, text: text.into(), advice: advice.into() }
 }
 
 /// The concern about acknowledged commits that cannot be read. They `are_lost` if no absent node may have them.

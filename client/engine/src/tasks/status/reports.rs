@@ -9,7 +9,7 @@ use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
 use potluck_proto::shares::{Disks, Shares};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Answer, Member, Overview, State};
+use potluck_proto::verdict::{Member, Overview, State, Verdict};
 use potluck_proto::wire::StatusReply;
 
 use crate::cluster::NodeStatus;
@@ -36,8 +36,8 @@ pub struct Reports {
     pub inviters: Vec<NodeId>,
     /// What the members give and take.
     pub shares: Shares,
-    /// The verdict on the asking vault by itself is yes.
-    pub(super) is_own_safe: bool,
+    /// The verdict on the asking vault by itself.
+    pub(super) own: Option<Verdict>,
     room: Room,
     labels: BTreeMap<NodeId, String>,
 }
@@ -75,7 +75,7 @@ impl Reports {
             scheme,
             few_zones,
             odds,
-            is_own_safe: false,
+            own: None,
             room,
             labels: table.labels(),
         }
@@ -86,8 +86,8 @@ impl Reports {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
         let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
-        let each = Overview::by_vault(&view.table, reports.replies(), Some(session.fewest_shards()));
-        reports.is_own_safe = each.get(&session.vault_id()).is_some_and(|own| own.answer == Answer::Yes);
+        reports.own =
+            Overview::for_owner(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id());
         let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), session.weakest_known());
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);

@@ -8,6 +8,9 @@ use potluck_proto::whereabouts::Way;
 
 use crate::human;
 
+pub(super) const CROWDED: &str = "room is short, so deleted files will be kept for less than 90 days: give more space \
+                                  with 'potluck join --space'";
+
 /// Advice for each kind of room that is used up.
 pub(super) fn of_room(on_cluster: Option<u64>, by_quota: Option<u64>) -> impl Iterator<Item = String> {
     let rooms = [(on_cluster, "too few machines have room"), (by_quota, "the share or quota is used up")];

@@ -33,7 +33,7 @@ const sight = new IntersectionObserver((changes) => {
 }, { rootMargin: "800px" });
 
 /** @param {Entry} entry */
-const sourceOf = (entry) => sources.find(({ id }) => id === entry.source);
+const sourceOf = (entry) => entry.forgotten ?? sources.find(({ id }) => id === entry.source);
 /** @param {Entry[]} entries */
 const sourcesOf = (entries) => entries.flatMap((entry) => sourceOf(entry) ?? []);
 
@@ -99,7 +99,11 @@ async function list(signal, after) {
 }
 
 /** @param {Entry} entry */
-function enter({ source, key }) {
+function enter({ source, key, forgotten }) {
+  if (forgotten && !sources.some(({ id }) => id === source)) {
+    sources.push(forgotten);
+    day.add(new Option(`${date(forgotten.time_ms)} (thinned out)`, source));
+  }
   day.value = source;
   if (location.hash === `#find/${key}`) showFind(key, false);
   else location.hash = `find/${key}`;
@@ -124,7 +128,7 @@ function card(entry, signal) {
     sight.observe(tile);
   }
   const where = entry.deleted !== undefined && entry.folder && `in ${entry.folder.split("/").at(-2)}`;
-  const about = [entry.deleted && "deleted", !isFolder && size(entry.size), where].filter(Boolean).join(", ");
+  const about = [entry.deleted && "deleted", entry.forgotten && "kept only for some more days", !isFolder && size(entry.size), where].filter(Boolean).join(", ");
   const box = make("input", { type: "checkbox", ariaLabel: `Choose ${entry.name}` });
   box.onchange = () => {
     if (!chosen.delete(entry)) chosen.add(entry);
@@ -147,7 +151,8 @@ async function view(entry) {
     const mark = (/** @type {number | null} */ at) => buttons.forEach((button, own) => (button.ariaCurrent = String(own === at)));
     const buttons = versions.map((version, at) => {
       const seen = sourceOf(version)?.time_ms ?? 0;
-      const about = make("small", {}, `${size(version.size)}, last backed up ${date(seen)}`);
+      const state = version.in_doubt ? ", changed while it was read" : versions[at - 1]?.in_doubt ? ", the last quiet version" : "";
+      const about = make("small", {}, `${size(version.size)}, last backed up ${date(seen)}${state}`);
       return plainButton(() => (mark(at), show(version)), date(version.changed_ms ?? seen), about);
     });
     mark(shown);
@@ -163,7 +168,8 @@ function show(entry) {
   viewing.abort();
   const { signal } = (viewing = new AbortController());
   const source = sourceOf(entry);
-  fill("viewer-about", `In /${entry.folder}${source?.host ? ` on ${source.host}` : ""}, as of ${date(source?.time_ms ?? 0)}`);
+  const doubt = entry.in_doubt ? ". It changed while it was read, and may be damaged: see its versions." : "";
+  fill("viewer-about", `In /${entry.folder}${source?.host ? ` on ${source.host}` : ""}, as of ${date(source?.time_ms ?? 0)}${doubt}`);
   part("viewer-actions").replaceChildren(...actions([entry], sourcesOf([entry]), "viewer-said"));
   part("preview").replaceChildren();
   attempt("viewer-said", async () => part("preview").replaceChildren(await preview(entry, signal)));

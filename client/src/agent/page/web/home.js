@@ -2,6 +2,7 @@
 /** @import { Activity, Status } from "./types" */
 import { call } from "./agent.js";
 import { attempt, capital, date, fill, make, part, size, span, typed } from "./dom.js";
+import { showGapsAndClub } from "./gaps.js";
 
 /** How long a verdict is shown before it is asked again, and one that is not known. */
 const VERDICT_MS = 60_000;
@@ -32,7 +33,9 @@ function showVerdict({ answer, text, advice }) {
   const [, first = "", rest = ""] = text.match(/^([^.:]*)[.:]? ?(.*)$/s) ?? [];
   part("verdict").className = answer;
   fill("answer", make("strong", {}, `${first}.`), " ", capital(plain(rest)));
-  fill("advice", advice?.includes("'potluck run ") ? "The list below says more. “Back up now” tries again." : plain(advice ?? ""));
+  const own = advice?.startsWith("'potluck gaps'") ? "The list below names the files."
+    : advice?.includes("'potluck run ") ? "The list below says more. “Back up now” tries again." : null;
+  fill("advice", own ?? plain(advice ?? ""));
 }
 
 /** @param {unknown} why */
@@ -46,10 +49,9 @@ async function askVerdict() {
   isAsking = false;
   dueMs = Date.now() + (asked !== lastRun ? 0 : status && status.safety.answer !== "unknown" ? VERDICT_MS : UNKNOWN_MS);
   if (!status) return;
-  const { safety, last_backup: last, room, share } = status;
-  showVerdict(last || safety.answer !== "yes" ? safety : {
-    answer: "unknown", text: `No backup yet. ${safety.text.replace(/^Yes\. /, "")}`, advice: null,
-  });
+  const { answer, last_backup: last, room, share } = status;
+  showVerdict(answer);
+  showGapsAndClub(status, () => (dueMs = 0));
   if (last) {
     const age = (Date.now() - last.time_ms) / 1000;
     const about = `${date(last.time_ms)}, ${size(last.bytes)} of ${last.host}${last.complete ? "" : ", not finished"}`;
@@ -92,12 +94,13 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
 /** @param {Activity | null} activity */
 function showCauses(activity) {
   // The verdict is newer than the agent's last look, and says these itself.
-  const causes = (activity?.causes ?? []).filter(({ cause }) => !["no", "careful", "deleted"].includes(cause));
+  const causes = (activity?.causes ?? []).filter(({ cause }) => !["no", "careful", "deleted", "left-out"].includes(cause));
   const all = [
     ...(status?.guard?.large_deletions ?? []).map(({ since_ms: ms }) => ({
       title: "much was deleted",
       text: `It began after ${date(ms)}. If that was not meant, run: potluck undelete --since ${new Date(ms).toISOString()}`,
     })),
+    ...(status && status.safety.text.endsWith("not affected.") ? [{ title: "another member’s data", text: status.safety.text }] : []),
     ...causes,
     ...(activity?.undelivered ?? []).map((text) => ({ title: "a notice has not reached you", text: `By ${text}.` })),
   ];

@@ -9,7 +9,10 @@ export interface Entry extends Item {
   kind: string;
   size: number;
   changed_ms: number | null;
+  in_doubt: boolean;
   deleted?: boolean;
+  /** Its source, if only the vault's delay keeps that. */
+  forgotten?: Source;
 }
 
 export interface SearchEnd { end: true; more: boolean; why: string | null }
@@ -30,7 +33,17 @@ export interface Activity {
   undelivered: string[];
 }
 
+export interface Gap { kind: string; path: string; count: number; bytes: number; stand_ins: number; accepted: boolean }
+
+export interface Member {
+  name: string; own: boolean; last_backup_ms: number | null; tells_club: boolean; machines: [string, string][];
+}
+
 export interface Status {
+  answer: Status["safety"];
+  gaps: Gap[] | null;
+  computer: { backed_up_ms: number | null; restores_only: boolean } | null;
+  club: Member[];
   safety: { answer: string; text: string; advice: string | null };
   concerns: { kind: string; text: string }[];
   last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;
@@ -64,6 +77,9 @@ export interface Calls {
   "verdict": [Nothing, Status];
   "back-up": [Nothing, null];
   "pause": [{ minutes: number }, number];
+  "accept-gap": [{ kind: string; path: string }, null];
+  "keep-targets": [{ path: string }, string[]];
+  "choose": [{ restores_only?: boolean; tells_club?: boolean }, null];
   "sources": [Nothing, Source[]];
   "list": [{ source: string; key?: string; after?: string }, { trail: Entry[]; entries: Entry[]; more: boolean }];
   "search": [{ part: string; below: string; deleted: boolean }, never];

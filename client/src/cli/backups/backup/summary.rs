@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use crate::archive::{BackedUp, BackupStats};
 use crate::cli::context::Context;
+use crate::cli::gaps;
 use crate::human::{self, short};
 use crate::session::Session;
+use crate::vault::gaps::GapKind;
 
 pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {
@@ -51,6 +53,7 @@ pub(super) fn print_summary(
             "unchanged": unchanged,
             "gone": gone,
             "not_read": left_out,
+            "gaps": stats.gaps,
             "bytes_read": read,
             "new_bytes": done.new_bytes,
             "stored_bytes": committed.bytes_stored,
@@ -71,8 +74,20 @@ pub(super) fn print_summary(
     if let Some(why) = &committed.degraded {
         screen.warn(why);
     }
-    if stats.left_out > 0 {
-        screen.warn(format!("{} could not be read completely", human::count(stats.left_out, "path")));
+    let without_room = stats.gaps.totals().get(&GapKind::Room).copied();
+    if let unread @ 1.. = stats.left_out.saturating_sub(without_room.map_or(0, |(files, _)| files)) {
+        screen.warn(format!("{} could not be read completely", human::count(unread, "path")));
+    }
+    if let Some((files, bytes)) = without_room {
+        screen.warn(format!(
+            "the vault's share or quota has no room for {} of {}; the rest is stored. Leave some folders out, or give \
+             more space with 'potluck join --space'",
+            human::count(files, "file"),
+            human::size(bytes)
+        ));
+    }
+    for link in stats.gaps.open().filter(|gap| gap.kind == GapKind::Link) {
+        screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::line(link)));
     }
     let id = short(&done.id);
     if !done.complete {

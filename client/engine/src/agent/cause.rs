@@ -1,0 +1,55 @@
+//! The reasons for a notice, with their names and titles.
+
+use serde::{Deserialize, Serialize};
+
+use crate::vault::gaps::GapKind;
+
+/// A reason for a notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "`words` describes them")]
+pub enum Cause {
+    No,
+    Deleted,
+    Shrunk,
+    Failed,
+    Overdue,
+    Careful,
+    Upkeep,
+    Room,
+    LeftOut,
+    Sheet,
+    Thinning,
+    Friend,
+}
+
+impl Cause {
+    /// The cause under which a gap is told.
+    pub(super) fn of_gap(kind: GapKind) -> Self {
+        match kind {
+            GapKind::Disk => Self::Failed,
+            GapKind::Room => Self::Room,
+            _ => Self::LeftOut,
+        }
+    }
+
+    /// Its name for scripts, and the title of its notice.
+    #[must_use]
+    pub fn words(self) -> (&'static str, &'static str) {
+        match self {
+            Self::No => ("no", "your files are not safe"),
+            Self::Deleted => ("deleted", "much was deleted"),
+            Self::Shrunk => ("shrunk", "many of your files have gone"),
+            Self::Failed => ("failed", "the backup fails"),
+            Self::Overdue => ("overdue", "the backup is overdue"),
+            Self::Careful => ("careful", "your backups need care"),
+            Self::Upkeep => ("upkeep", "old backups cannot be looked after"),
+            Self::Room => ("room", "room runs short"),
+            Self::LeftOut => ("left-out", "files were left out"),
+            Self::Sheet => ("sheet", "your recovery sheet is out of date"),
+            Self::Thinning => ("thinning", "deleted files will be kept for less than 90 days"),
+            Self::Friend => ("friend", "a friend's backups have stopped"),
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Remembers the host names under which this device has backed up on request.
+//!
+//! Such a snapshot names no device, so only this note makes it count as this computer's. The next backup renews it.
+
+use std::path::PathBuf;
+
+use potluck_proto::durable;
+
+use crate::session::Session;
+
+/// An empty file.
+fn file(session: &Session, host: &str) -> PathBuf {
+    session.folder().path().join(format!("host-{}", &blake3::hash(host.as_bytes()).to_hex()[..16]))
+}
+
+pub(super) fn note(session: &Session, host: &str) {
+    if let Err(error) = durable::open_empty(&file(session, host)) {
+        tracing::warn!(%error, "cannot note that this computer has made a backup");
+    }
+}
+
+pub(crate) fn is_noted(session: &Session, host: &str) -> bool {
+    file(session, host).exists()
+}

@@ -1,0 +1,147 @@
+//! Records what a pass leaves out, and lets the device's last version of it stand in.
+
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::{Pass, Work};
+use crate::archive::databases::{self, LOGS};
+use crate::archive::error::FileError;
+use crate::archive::report::Event;
+use crate::archive::walk::{Found, key_of};
+use crate::os::{FileMetadata, names};
+use crate::session::{Reader, SessionError, Writer};
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::Entry;
+use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::path;
+
+/// A path that was not read, until its stand-in is known.
+pub(super) struct Lacking {
+    kind: GapKind,
+    path: PathBuf,
+    /// The size of a file; `None` for what may be a folder.
+    size: Option<u64>,
+}
+
+/// Whether a file only serves a running program, such as a lock or the shared memory of a database.
+pub(super) fn is_scratch(key: &[u8]) -> bool {
+    let name = path::name(key).to_ascii_lowercase();
+    let has_ending = [".lock", ".lck", ".pid", "-shm"].iter().any(|ending| name.ends_with(ending.as_bytes()));
+    has_ending || matches!(&name[..], b"lock" | b"lockfile") || name.starts_with(b"~$") || name.starts_with(b".~lock.")
+}
+
+impl Pass<'_> {
+    /// Records a gap. Returns whether it is open.
+    pub(super) fn gap(&mut self, kind: GapKind, path: &Path, bytes: u64, has_stand_in: bool) -> bool {
+        let gap = self.choices.judge(Gap::new(kind, &names::stored(path), bytes, has_stand_in));
+        let is_open = !gap.accepted;
+        self.stats.gaps.add(gap);
+        is_open
+    }
+
+    /// Notes a path that was not read, for [`Self::stand_in`]. Returns whether its gap is open.
+    fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
+        self.lacking.push(Lacking { kind, path: path.into(), size });
+        !self.choices.judge(Gap::new(kind, &names::stored(path), 0, false)).accepted
+    }
+
+    /// Counts a path for the exit code, and reports it.
+    pub(super) fn leave_out(&mut self, path: &Path, reason: FileError) {
+        (self.stats.left_out, self.reported) = (self.stats.left_out + 1, self.reported + 1);
+        self.reporter.report(Event::LeftOut { path, reason, nth: self.reported });
+    }
+
+    /// A path that cannot be examined or listed. It `is_named` if the user has asked for this very path.
+    pub(super) fn cannot_list(&mut self, path: &Path, error: io::Error, is_named: bool) {
+        let kind = if is_named && error.kind() == ErrorKind::NotFound { GapKind::Disk } else { GapKind::Unreadable };
+        if self.lacks(kind, path, None) {
+            self.stats.lacks_root |= is_named;
+            self.leave_out(path, FileError::Read(error));
+        }
+    }
+
+    pub(super) fn lacks_disk(&mut self, place: &Path) {
+        if self.lacks(GapKind::Disk, place, None) {
+            self.stats.lacks_root = true;
+            self.leave_out(place, FileError::Unmounted);
+        }
+    }
+
+    /// A locked file with an earlier version is named only by the first backup that meets it.
+    pub(super) fn cannot_read(&mut self, found: &Found, error: io::Error, old: Option<&Entry>) {
+        let is_locked = potluck_proto::os::is_in_use(&error);
+        if (found.metadata.is_file() && found.size() == 0) || (is_locked && is_scratch(&found.key)) {
+            return;
+        }
+        let kind = if is_locked { GapKind::Locked } else { GapKind::Unreadable };
+        if self.lacks(kind, &found.path, Some(found.size()))
+            && !(is_locked && old.is_some() && self.skipped.is_locked_again(&found.path))
+        {
+            self.leave_out(&found.path, FileError::Read(error));
+        }
+    }
+
+    pub(super) fn lacks_room(&mut self, found: &Found) {
+        if self.lacks(GapKind::Room, &found.path, Some(found.size())) {
+            self.leave_out(&found.path, FileError::Unsupported("the vault's share or quota has no room for it".into()));
+        }
+    }
+
+    /// A cloud's placeholder is no gap if the backup has the file from before it went there.
+    pub(super) fn is_in_cloud(&mut self, found: &Found, old: Option<&Entry>) {
+        let (size, mtime_ns) = (found.metadata.len(), found.metadata.mtime_ns());
+        let is_stored = old.is_some_and(|old| (old.size, old.mtime_ns) == (size, mtime_ns));
+        if !is_stored && size > 0 && self.lacks(GapKind::Cloud, &found.path, Some(size)) {
+            self.skipped.placeholders += 1;
+            self.stats.left_out += 1;
+        }
+    }
+
+    /// Records the gaps that were noted. The draft has the parent's version of each already, and gets a newer one from
+    /// this device's backups of other lists of folders.
+    pub(super) async fn stand_in(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        parent: &Reader,
+    ) -> Result<(), SessionError> {
+        for Lacking { kind, path, size } in std::mem::take(&mut self.lacking) {
+            let (key, folder) = (Bytes::from(key_of(&path, false)), Bytes::from(key_of(&path, true)));
+            // A log comes only with its database.
+            let is_log = self.logs.contains_key(&key);
+            let mut is_stored = parent.get(&key).await?.is_some();
+            if let Some((other, entry)) = self.related.newest(&key, is_stored).await.filter(|_| !is_log) {
+                for log in LOGS.iter().filter(|_| databases::may_be_one(entry.size)) {
+                    let log = databases::key_of(&key, log);
+                    writer.draw(&mut work.draft, log.clone(), other.get(&log).await?).await?;
+                }
+                writer.draw(&mut work.draft, key, Some(entry)).await?;
+                is_stored = true;
+            }
+            let mut bytes = size.unwrap_or(0);
+            if size.is_none() {
+                let is_in_parent = parent.get(&folder).await?.is_some();
+                (bytes, is_stored) = (parent.size_below(&folder).await?, is_stored || is_in_parent);
+                for other in self.related.standing_in(is_in_parent).rev() {
+                    let (mut scan, mut copied) = (other.scan(folder.clone()), 0_u64);
+                    // A part that cannot be read is no stand-in, and no reason to fail.
+                    while let Ok(Some((key, entry))) = scan.next().await {
+                        if !Attributes::of(&entry).is_ok_and(|had| had.above) {
+                            // A log that belongs to this version follows.
+                            for log in LOGS.iter().filter(|_| databases::may_be_one(entry.size)) {
+                                writer.draw(&mut work.draft, databases::key_of(&key, log), None).await?;
+                            }
+                            (copied, is_stored) = (copied.saturating_add(entry.size), true);
+                            writer.draw(&mut work.draft, key, Some(entry)).await?;
+                        }
+                    }
+                    bytes = bytes.max(copied);
+                }
+            }
+            self.gap(kind, &path, bytes, is_stored);
+        }
+        Ok(())
+    }
+}

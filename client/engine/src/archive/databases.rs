@@ -1,0 +1,43 @@
+//! How to recognise a SQLite database and its logs. The format is described at sqlite.org/fileformat.html.
+//!
+//! SQLite lays a log over the database when it opens it. The two are sound only as they were at one moment.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::local::begins;
+
+/// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
+pub(super) const LOGS: [&str; 2] = ["-wal", "-journal"];
+
+/// Every size of a page is a multiple of this, in bytes.
+const SMALLEST_PAGE: u64 = 512;
+
+/// Whether a file has the size of a database. An encrypted one shows no more than that, and its logs.
+pub(super) fn may_be_one(size: u64) -> bool {
+    size > 0 && size.is_multiple_of(SMALLEST_PAGE)
+}
+
+pub(super) fn has_header(path: &Path) -> bool {
+    begins(path, b"SQLite format 3\0")
+}
+
+/// Whether a file begins like a write-ahead log, or like a journal that SQLite would play back.
+pub(super) fn is_log(path: &Path) -> bool {
+    begins(path, b"\x37\x7f\x06") || begins(path, b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7")
+}
+
+pub(crate) fn has_log(database: &Path) -> bool {
+    LOGS.iter().any(|log| is_log(&path_of(database, log)))
+}
+
+pub(super) fn path_of(database: &Path, log: &str) -> PathBuf {
+    let mut path = database.as_os_str().to_owned();
+    path.push(log);
+    path.into()
+}
+
+pub(super) fn key_of(database: &[u8], log: &str) -> Bytes {
+    [database, log.as_bytes()].concat().into()
+}

@@ -1,0 +1,57 @@
+//! A backup's gaps in words.
+
+use crate::vault::gaps::{Gap, GapKind, Gaps};
+
+impl GapKind {
+    /// Its name for scripts, what it counts, and the cause as a part of a sentence.
+    fn words(self) -> (&'static str, &'static str, &'static str) {
+        match self {
+            Self::Disk => ("disk", "folder", "missing or on an absent disk"),
+            Self::Room => ("room", "file", "without room in your share or quota"),
+            Self::Unreadable => ("unreadable", "path", "that could not be read"),
+            Self::Link => ("link", "link", "to files outside the kept folders"),
+            Self::Cloud => ("cloud", "file", "only in a cloud"),
+            Self::Locked => ("locked", "file", "locked by a program"),
+            Self::Changed => ("changed", "file", "that kept changing"),
+            Self::Attributes => ("attributes", "file", "without some extended attributes"),
+            Self::Unknown => ("unknown", "path", "left out"),
+        }
+    }
+
+    /// Its name for scripts.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.words().0
+    }
+
+    /// For example "3 files only in a cloud". It names no file.
+    fn text(self, count: u64, bytes: u64) -> String {
+        let (_, noun, cause) = self.words();
+        let size = if bytes > 0 { format!(" ({})", super::size(bytes)) } else { String::new() };
+        format!("{}{size} {cause}", super::count(count, noun))
+    }
+}
+
+impl Gap {
+    /// The cause, and what the backup has instead. It does not name the path.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let instead = match (self.kind, self.stand_ins) {
+            (GapKind::Link | GapKind::Attributes | GapKind::Unknown, _) => String::new(),
+            (GapKind::Changed, 0) => "; stored as read".into(),
+            (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),
+            (_, 0) => "; no earlier version is stored".into(),
+            (_, all) if all >= self.count => "; an earlier version stands in".into(),
+            (_, some) => format!("; an earlier version stands in for {some}"),
+        };
+        self.kind.text(self.count, self.bytes) + &instead
+    }
+}
+
+impl Gaps {
+    /// The open gaps of the `wanted` kinds as a part of a sentence that names no file; `None` if there are none.
+    pub fn text(&self, wanted: impl Fn(GapKind) -> bool) -> Option<String> {
+        let totals = self.totals().into_iter().filter(|(kind, _)| wanted(*kind));
+        totals.map(|(kind, (count, bytes))| kind.text(count, bytes)).reduce(|all, text| format!("{all}, and {text}"))
+    }
+}

@@ -1,0 +1,69 @@
+//! What a member has told one computer to stop warning about. Layout: FORMAT.md, "Choices".
+//!
+//! The file stays on the computer, so a stolen device cannot silence the others. Losing it only brings warnings back.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use potluck_proto::durable;
+use serde::{Deserialize, Serialize};
+
+use super::home::VaultFolder;
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
+
+const FILE: &str = "choices.json";
+
+/// A member's choices for one vault on this computer. Its nightly device shares them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Choices {
+    /// Gaps of this kind at or below this path are accepted for good.
+    pub accepted: BTreeSet<(GapKind, String)>,
+    /// This computer only restores or mounts, and needs no backup.
+    pub restores_only: bool,
+    /// The folders of the present files in which a program rotates its own backups. Each ends in a slash.
+    pub rotating: BTreeSet<String>,
+    /// Whether the other members are told when this vault's backups stop. `None` if that was not chosen here.
+    pub tells_club: Option<bool>,
+}
+
+impl Choices {
+    /// Those of a vault. A file that is missing or damaged holds none.
+    #[must_use]
+    pub fn of(vault: &VaultFolder) -> Self {
+        Self::read(vault).inspect_err(|error| tracing::warn!(%error, "{FILE} cannot be read")).unwrap_or_default()
+    }
+
+    fn read(vault: &VaultFolder) -> io::Result<Self> {
+        let bytes = durable::read(&vault.of_computer().join(FILE))?;
+        bytes.map_or(Ok(Self::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
+    }
+
+    /// Changes those of a vault.
+    pub fn change(vault: &VaultFolder, change: impl FnOnce(&mut Self)) -> io::Result<()> {
+        let (old, mut new) = (Self::of(vault), Self::of(vault));
+        change(&mut new);
+        if new == old { Ok(()) } else { durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&new)?) }
+    }
+
+    /// A gap with its acceptance. An accepted one takes the accepted path, so that many need only one name.
+    pub(crate) fn judge(&self, mut gap: Gap) -> Gap {
+        let accepted = self.accepted.iter().find(|(kind, path)| *kind == gap.kind && is_within(&gap.path, path));
+        if let Some((_, path)) = accepted {
+            (gap.accepted, gap.path) = (true, path.clone());
+        }
+        gap
+    }
+
+    /// A snapshot's gaps, with those accepted that the member has accepted since.
+    #[must_use]
+    pub fn apply(&self, gaps: &Gaps) -> Gaps {
+        gaps.all().iter().map(|gap| self.judge(gap.clone())).collect()
+    }
+
+    /// Whether a key of the present files lies in a rotating folder.
+    pub(crate) fn rotates(&self, key: &[u8]) -> bool {
+        self.rotating.iter().any(|folder| !folder.is_empty() && key.starts_with(folder.as_bytes()))
+    }
+}

@@ -1,0 +1,22 @@
+//! Tells the nodes when this vault was last backed up, since only its own devices can read its snapshots.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::wire::{self, reply, request};
+
+use crate::session::{Choices, Session};
+
+/// Nobody should wait for this.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+impl Session {
+    /// Tells that time, if it is known. Returns what each node that answers knows of all vaults.
+    pub(crate) async fn exchange_last_backups(&self, made_ms: Option<u64>) -> Vec<wire::LastBackup> {
+        let (vault, tells_club) =
+            (Bytes::copy_from_slice(self.vault_id().as_bytes()), Choices::of(self.folder()).tells_club);
+        let call = request::Kind::LastBackups(wire::LastBackups { vault, made_ms: made_ms.unwrap_or(0), tells_club });
+        let all = |(_, reply)| if let reply::Kind::LastBackups(reply) = reply { reply.all } else { Vec::new() };
+        self.cluster().ask_holders(call, DEADLINE).await.into_iter().flat_map(all).collect()
+    }
+}

@@ -1,0 +1,157 @@
+//! Compares a backup with the one before, for the files that were deleted or rewritten. It changes nothing.
+
+use std::collections::{HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bytes::Bytes;
+use potluck_proto::id::ChunkId;
+
+use crate::session::{Reader, Session, SessionError};
+use crate::vault::content::{Piece, Pieces};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
+use crate::vault::tree::Difference;
+
+/// Most chunks of a file that are compared, and most changed files that are remembered.
+const CHUNKS: usize = 4096;
+const FILES: usize = 500_000;
+
+/// A quarter of a folder's files is a large loss from this number on. Below it, more than half of them is.
+const FEW: u64 = 10;
+
+/// So many photos, films and documents are a large loss in a folder of any size.
+const PRECIOUS: u64 = 100;
+const PRECIOUS_ENDINGS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
+                                pdf doc docx odt xls xlsx ods ppt pptx odp pages numbers";
+
+async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
+    let (mut pieces, mut ids) = (Pieces::whole(entry), HashSet::new());
+    for _ in 0..CHUNKS {
+        let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
+        ids.insert(chunk.id);
+    }
+    Ok(ids)
+}
+
+/// Whether the newer tree lacks a file of the older one, or has less than half of its chunks left. A small file has
+/// one chunk, so any change replaces it.
+pub(super) async fn has_vanished(
+    session: &Session,
+    (older, newer): (&Reader, &Reader),
+    difference: &Difference,
+) -> Result<bool, SessionError> {
+    match (&difference.left, &difference.right) {
+        (None, _) => Ok(false),
+        (Some(old), _) if old.kind == Kind::Dir => Ok(false),
+        (Some(_), None) => Ok(true),
+        (Some(old), Some(new)) if session.same_content(old, new) => Ok(false),
+        (Some(old), Some(new)) => {
+            let (old, new) = (chunks(older, old).await?, chunks(newer, new).await?);
+            Ok(2 * old.intersection(&new).count() <= old.len())
+        }
+    }
+}
+
+fn is_precious(inside: &[u8]) -> bool {
+    let ending = inside.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
+    let is_of_programs =
+        inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
+    !is_of_programs && PRECIOUS_ENDINGS.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// What one kept folder has lost.
+#[derive(Debug, Clone, Copy, Default)]
+struct Loss {
+    files: u64,
+    precious: u64,
+    /// The files that two backups in a row had, and the deleted ones among them.
+    settled: u64,
+    deleted: u64,
+}
+
+impl Loss {
+    /// `had` is the number of the folder's files before. One rewritten file is an edit, however small the folder is.
+    fn is_large(self, had: u64) -> bool {
+        let is_most = 2 * self.settled > had && (self.settled > 1 || self.deleted > 0);
+        self.precious >= PRECIOUS || (self.files >= FEW && 4 * self.files >= had) || is_most
+    }
+}
+
+/// Three backups in a row, the oldest first. There may be none before the middle one.
+pub(super) type Row<'a> = (Option<&'a Reader>, &'a Reader, &'a Reader);
+
+/// The files that the last backup has lost in those of these folders whose loss is large. A file that has moved is not
+/// lost, and neither is one that is rewritten all the time.
+pub(super) async fn large_loss(
+    session: &Session,
+    (before, older, newer): Row<'_>,
+    folders: &[Bytes],
+) -> Result<u64, SessionError> {
+    let folders = Vec::from_iter(folders.iter().flat_map(path::dir));
+    let content = |entry: &Entry| {
+        let mut hasher = DefaultHasher::new();
+        session.content_id(entry).hash(&mut hasher);
+        hasher.finish()
+    };
+    let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
+    while let Some(difference) = differences.next().await?.filter(|_| lost.len() < FILES) {
+        let Difference { key, left, right } = &difference;
+        let is_new =
+            |new: &&Entry| new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.same_content(old, new));
+        if let Some(new) = right.as_ref().filter(is_new).filter(|_| arrived.len() < FILES) {
+            *arrived.entry(content(new)).or_default() += 1;
+        }
+        let (Some(old), Some(folder)) = (left, folders.iter().position(|folder| key.starts_with(folder))) else {
+            continue;
+        };
+        if !has_vanished(session, (older, newer), &difference).await? {
+            continue;
+        }
+        let earlier = match before {
+            Some(before) => before.get(key).await?,
+            None => None,
+        };
+        let is_settled = earlier.as_ref().is_some_and(|earlier| session.same_content(earlier, old));
+        if right.is_none() || is_settled || earlier.is_none() {
+            let flags = [is_precious(&key[folders[folder].len()..]), is_settled, is_settled && right.is_none()];
+            lost.push((content(old), folder, flags));
+        }
+    }
+    let mut losses = vec![Loss::default(); folders.len()];
+    for (content, folder, flags) in lost {
+        if let Some(count @ 1..) = arrived.get_mut(&content) {
+            *count -= 1;
+            continue;
+        }
+        let Loss { files, precious, settled, deleted } = &mut losses[folder];
+        *files += 1;
+        [precious, settled, deleted].into_iter().zip(flags).for_each(|(count, is)| *count += u64::from(is));
+    }
+    let mut files = 0;
+    for (folder, loss) in folders.into_iter().zip(losses).filter(|(_, loss)| loss.files > 0) {
+        // Counting on would not change the answer.
+        let (mut scan, mut had) = (older.scan(folder), 0);
+        while had <= 4 * loss.files
+            && let Some((_, entry)) = scan.next().await?
+        {
+            had += u64::from(entry.kind != Kind::Dir);
+        }
+        files += if loss.is_large(had) { loss.files } else { 0 };
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_is_large_by_its_share_or_by_its_photos() {
+        let deleted = |files| Loss { files, precious: 0, settled: files, deleted: files };
+        assert!(deleted(10).is_large(40) && deleted(2).is_large(3) && deleted(1).is_large(1));
+        assert!(!deleted(10).is_large(41) && !deleted(2).is_large(4) && !deleted(5000).is_large(200_000));
+        assert!(!Loss { deleted: 0, ..deleted(1) }.is_large(1), "the only file was edited");
+        assert!(Loss { precious: 400, ..deleted(400) }.is_large(200_000));
+        assert!(is_precious(b"Photos/A.JPG") && !is_precious(b".thumbnails/a.png") && !is_precious(b"src/main.rs"));
+    }
+}

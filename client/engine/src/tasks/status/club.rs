@@ -1,0 +1,62 @@
+//! The members of the cluster, each with the time of its last backup and the state of its machines.
+
+use std::collections::BTreeMap;
+
+use potluck_proto::id::VaultId;
+use potluck_proto::verdict::Overview;
+use potluck_proto::wire;
+use serde::Serialize;
+
+use crate::session::Session;
+
+/// A member whose last backup is older counts as stopped.
+const STOPPED_MS: u64 = 3 * 86_400_000;
+
+/// One member.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct Member {
+    pub(crate) name: String,
+    /// It is the member who asks.
+    own: bool,
+    /// `None` if its devices have told no node that answers.
+    pub(crate) last_backup_ms: Option<u64>,
+    /// It has agreed that the others are told when its backups stop.
+    tells_club: bool,
+    /// Each machine's name and state.
+    machines: Vec<(String, &'static str)>,
+}
+
+impl Member {
+    /// Whether the others should hear that its backups have stopped.
+    pub(crate) fn needs_a_call(&self, now_ms: u64) -> bool {
+        !self.own && self.tells_club && self.last_backup_ms.is_some_and(|ms| now_ms.saturating_sub(ms) > STOPPED_MS)
+    }
+}
+
+/// The members by name. A vault without a known owner, and a zone without a vault, are members of their own.
+pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wire::LastBackup>) -> Vec<Member> {
+    let (table, mut members) = (session.cluster().members().table(), BTreeMap::<String, Member>::new());
+    heard.sort_by_key(|last| last.told_ms);
+    let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
+    for last in heard {
+        let (made_ms, tells_club) = known.entry(VaultId::from_slice(&last.vault)).or_default();
+        (*made_ms, *tells_club) = (last.made_ms.max(*made_ms), last.tells_club);
+    }
+    for vault in table.vaults().map(|cert| cert.vault()).filter(|vault| !table.ends(vault)) {
+        let zone = table.owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
+        let (member, (made_ms, tells_club)) =
+            (members.entry(zone).or_default(), known.remove(&Some(vault)).unwrap_or_default());
+        member.name = table.owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
+        member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));
+        (member.own, member.tells_club) = (member.own || vault == session.vault_id(), member.tells_club || tells_club);
+    }
+    for machine in &overview.members {
+        let new = || Member { name: machine.zone.clone(), ..Member::default() };
+        members
+            .entry(machine.zone.clone())
+            .or_insert_with(new)
+            .machines
+            .push((machine.label.clone(), machine.state.name()));
+    }
+    members.into_values().collect()
+}

@@ -1,0 +1,290 @@
+//! What a snapshot lacks, or holds in doubt. Exit codes, `status`, notices and `restore` all read this one record.
+//!
+//! It is an attribute of the snapshot's first folder, because a prune of version 0.3 fails on a new attribute of the
+//! snapshot itself. So it is small: when it grows too long, a folder takes the place of the paths in it. The counts
+//! stay exact. Layout: FORMAT.md, "Gaps".
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use serde::{Deserialize, Serialize};
+
+use super::entry::{ENTRY_LIMIT, Entry};
+
+const TAG_GAPS: u64 = 23;
+
+/// Most gaps that are named one by one.
+const NAMED: usize = 64;
+
+/// Most bytes of a gap's encoding without its path.
+const FIXED_LEN: usize = 34;
+
+/// Most bytes of the attribute besides its gaps.
+const FRAME_LEN: usize = 16;
+
+/// Why a backup lacks something. The worst comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum GapKind {
+    /// A disk or a named folder was absent.
+    Disk,
+    /// The vault's share or quota had no room.
+    Room,
+    /// It could not be read.
+    Unreadable,
+    /// A link leads out of the folders that are backed up.
+    Link,
+    /// Only a cloud has the file's bytes.
+    Cloud,
+    /// Another program kept it locked.
+    Locked,
+    /// It never held still, and is stored as it was read.
+    Changed,
+    /// It is stored without some extended attributes.
+    Attributes,
+    /// Another version of Potluck made the snapshot, and the cause is not known.
+    #[serde(other)]
+    Unknown,
+}
+
+/// By their codes.
+const KINDS: [GapKind; 9] = {
+    use GapKind::{Attributes, Changed, Cloud, Disk, Link, Locked, Room, Unknown, Unreadable};
+    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes]
+};
+
+/// One path with a gap, or several of one kind in a folder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Gap {
+    /// The cause.
+    pub kind: GapKind,
+    /// As in [`Snapshot::paths`](super::snapshot::Snapshot::paths). Bytes that are no UTF-8 are replaced.
+    pub path: String,
+    /// The number of paths. A folder that could not be listed counts as one.
+    pub count: u64,
+    /// Their size, as far as it is known.
+    pub bytes: u64,
+    /// For how many of them an earlier version stands in.
+    pub stand_ins: u64,
+    /// The member has accepted it for good.
+    pub accepted: bool,
+}
+
+/// Whether a path is this folder, or lies in it.
+pub(crate) fn is_within(path: &str, folder: &str) -> bool {
+    path.strip_prefix(folder.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map(|(above, _)| above).filter(|above| !above.is_empty()).unwrap_or("/")
+}
+
+impl Gap {
+    pub(crate) fn new(kind: GapKind, path: &[u8], bytes: u64, has_stand_in: bool) -> Self {
+        let path = String::from_utf8_lossy(path).into();
+        Self { kind, path, count: 1, bytes, stand_ins: has_stand_in.into(), accepted: false }
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        (self.kind, self.accepted) == (other.kind, other.accepted)
+    }
+
+    fn holds(&self, other: &Self) -> bool {
+        self.is_like(other) && is_within(&other.path, &self.path)
+    }
+
+    fn take_in(&mut self, other: &Self) {
+        self.count = self.count.saturating_add(other.count);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.stand_ins = self.stand_ins.saturating_add(other.stand_ins);
+    }
+
+    /// Whether it is at or below this path, or is a folder above it.
+    #[must_use]
+    pub fn touches(&self, path: &str) -> bool {
+        is_within(&self.path, path) || is_within(path, &self.path)
+    }
+}
+
+/// All gaps of a snapshot. The open ones come first, by kind and path.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Gaps(Vec<Gap>);
+
+impl Gaps {
+    /// The accepted ones too.
+    #[must_use]
+    pub fn all(&self) -> &[Gap] {
+        &self.0
+    }
+
+    /// Those that the member has not accepted.
+    pub fn open(&self) -> impl Iterator<Item = &Gap> {
+        self.0.iter().filter(|gap| !gap.accepted)
+    }
+
+    /// The count and the bytes of each kind that is open.
+    #[must_use]
+    pub fn totals(&self) -> BTreeMap<GapKind, (u64, u64)> {
+        let mut totals = BTreeMap::<_, (u64, u64)>::new();
+        for gap in self.open() {
+            let (count, bytes) = totals.entry(gap.kind).or_default();
+            (*count, *bytes) = (count.saturating_add(gap.count), bytes.saturating_add(gap.bytes));
+        }
+        totals
+    }
+
+    /// The open gaps that are new since the record `before`, or have more paths than in it.
+    pub(crate) fn grown_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Gap> {
+        // The two records may name different folders for the same paths.
+        self.open().filter(move |gap| {
+            let old = before.0.iter().find(|old| old.holds(gap));
+            let folder = old.unwrap_or(gap);
+            let count =
+                |gaps: &Self| gaps.0.iter().filter(|it| folder.holds(it)).map(|it| u128::from(it.count)).sum::<u128>();
+            count(self) > count(before) || (old.is_none() && gap.count == 1)
+        })
+    }
+
+    pub(crate) fn add(&mut self, mut gap: Gap) {
+        if let Some(folder) = self.0.iter_mut().find(|known| known.holds(&gap)) {
+            return folder.take_in(&gap);
+        }
+        let inside = Vec::from_iter(self.0.extract_if(.., |known| gap.holds(known)));
+        inside.iter().for_each(|known| gap.take_in(known));
+        let at = self.0.partition_point(|it| (it.accepted, it.kind, &it.path) < (gap.accepted, gap.kind, &gap.path));
+        self.0.insert(at, gap);
+        while self.0.len() > NAMED && self.merge_nearest() {}
+    }
+
+    /// Lets a folder stand for the two gaps of a kind that share the deepest one. Returns false if no kind has two.
+    fn merge_nearest(&mut self) -> bool {
+        let shared = |pair: &[Gap]| {
+            let mut folders = std::iter::successors(Some(&pair[0].path[..]), |it| (*it != "/").then(|| parent(it)));
+            let path = folders.find(|folder| is_within(&pair[1].path, folder)).unwrap_or("/").into();
+            Gap { path, count: 0, bytes: 0, stand_ins: 0, ..pair[0] }
+        };
+        let folders = self.0.windows(2).filter(|pair| pair[0].is_like(&pair[1])).map(shared);
+        let Some(folder) = folders.max_by_key(|folder| folder.path.split_terminator('/').count()) else { return false };
+        let before = self.0.len();
+        self.add(folder);
+        self.0.len() < before
+    }
+
+    /// Gives a folder the record of the snapshot of this time, with as many names as its entry has room for.
+    pub(crate) fn give(&self, entry: &mut Entry, time_ms: u64) {
+        entry.other.retain(|(tag, _)| *tag != TAG_GAPS);
+        let (mut gaps, room) = (self.clone(), ENTRY_LIMIT.saturating_sub(entry.identity().len() + FRAME_LEN));
+        let fits = |gaps: &Self| gaps.0.iter().map(|gap| FIXED_LEN + gap.path.len()).sum::<usize>() <= room;
+        while !fits(&gaps) && gaps.merge_nearest() {}
+        if !fits(&gaps) {
+            gaps.0.iter_mut().for_each(|gap| gap.path = "/".into());
+        }
+        let mut encoder = Encoder::new();
+        encoder.u64(time_ms).varint(gaps.0.len() as u64);
+        for Gap { kind, path, count, bytes, stand_ins, accepted } in &gaps.0 {
+            encoder.u8(KINDS.iter().position(|known| known == kind).unwrap_or(0) as u8).u8((*accepted).into());
+            encoder.varint(*count).varint(*bytes).varint(*stand_ins).bytes(path.as_bytes());
+        }
+        entry.other.extend(fits(&gaps).then(|| (TAG_GAPS, Bytes::from(encoder.into_bytes()))));
+        entry.other.sort_by_key(|(tag, _)| *tag);
+    }
+
+    /// The record in a folder's entry, if it is that of the snapshot of this time. A later snapshot without gaps
+    /// inherits the entry as it is.
+    pub(crate) fn of(entry: &Entry, time_ms: u64) -> Option<Self> {
+        let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS)?;
+        Self::decode(value.strip_prefix(&time_ms.to_le_bytes())?).ok()
+    }
+
+    /// Decodes the attribute after its time. Bytes after the list are for later versions.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (mut decoder, mut gaps) = (Decoder::new(bytes), Self::default());
+        for _ in 0..decoder.count("gaps", NAMED)? {
+            let kind = KINDS.get(usize::from(decoder.u8("kind")?)).copied().unwrap_or(GapKind::Unknown);
+            let (accepted, count, bytes) =
+                (decoder.u8("flags")? & 1 == 1, decoder.varint("count")?, decoder.varint("bytes")?);
+            let (stand_ins, path) = (decoder.varint("stand-ins")?, decoder.text("path", ENTRY_LIMIT)?.into());
+            gaps.add(Gap { kind, path, count, bytes, stand_ins, accepted });
+        }
+        Ok(gaps)
+    }
+
+    /// All that a snapshot without a record tells: how many paths it has left out.
+    pub(crate) fn unnamed(count: u64) -> Self {
+        Self::from_iter((count > 0).then(|| Gap { count, ..Gap::new(GapKind::Unknown, b"/", 0, false) }))
+    }
+}
+
+impl FromIterator<Gap> for Gaps {
+    fn from_iter<I: IntoIterator<Item = Gap>>(all: I) -> Self {
+        let mut gaps = Self::default();
+        all.into_iter().for_each(|gap| gaps.add(gap));
+        gaps
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn of(kind: GapKind, paths: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Gaps {
+        paths.into_iter().map(|path| Gap::new(kind, path.as_ref(), 5, true)).collect()
+    }
+
+    /// Golden: FORMAT.md, "Gaps".
+    #[test]
+    fn a_record_is_as_documented() {
+        let (gaps, mut entry) = (of(GapKind::Cloud, ["/a"]), Entry::dir());
+        gaps.give(&mut entry, 258);
+        assert_eq!(
+            entry.other.last(),
+            Some(&(23, Bytes::from_static(b"\x02\x01\0\0\0\0\0\0\x01\x05\0\x01\x05\x01\x02/a")))
+        );
+        assert_eq!((Gaps::of(&entry, 258), Gaps::of(&entry, 259)), (Some(gaps), None));
+    }
+
+    #[test]
+    fn a_crowded_folder_does_not_hide_a_single_file() {
+        let crowd = (0..500).map(|number| format!("/srv/OneDrive/{}/{number}.jpg", number / 5));
+        let gaps = of(GapKind::Cloud, ["/srv/Letters/a".to_string()].into_iter().chain(crowd));
+        let named = Vec::from_iter(gaps.all().iter().map(|gap| (&gap.path[..], gap.count)));
+        assert_eq!(named, [("/srv/Letters/a", 1), ("/srv/OneDrive", 500)]);
+    }
+
+    #[test]
+    fn only_a_new_path_or_a_larger_count_is_growth() {
+        let crowd = |count: usize| of(GapKind::Room, (0..count).map(|number| format!("/a/{number}")));
+        let has_grown = |new: &Gaps, old: &Gaps| new.grown_since(old).next().is_some();
+        assert!(has_grown(&crowd(100), &crowd(99)) && has_grown(&crowd(100), &crowd(3)));
+        assert!(has_grown(&of(GapKind::Room, ["/a"]), &crowd(1)), "the whole folder");
+        assert!(!has_grown(&crowd(3), &crowd(100)) && !has_grown(&crowd(100), &crowd(100)));
+        assert!(
+            has_grown(&of(GapKind::Room, ["/b"]), &crowd(100)) && has_grown(&of(GapKind::Link, ["/a/1"]), &crowd(3))
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn any_gaps_fit_into_any_entry_with_their_counts(
+            all in prop::collection::vec((0..9_usize, "(/[ab]{1,2}){1,5}", 0..900_usize, any::<bool>()), 0..150),
+            taken in 0..15_000_usize,
+        ) {
+            let all = Vec::from_iter(all.into_iter().map(|(kind, path, long, accepted)| Gap {
+                accepted,
+                ..Gap::new(KINDS[kind], (path + &"x".repeat(long)).as_bytes(), 3, false)
+            }));
+            let mut entry = Entry { other: vec![(99, vec![0; taken].into())], ..Entry::dir() };
+            Gaps::from_iter(all.clone()).give(&mut entry, 1);
+            prop_assert!(entry.check().is_ok());
+            let read = Gaps::of(&entry, 1).unwrap_or_default();
+            prop_assert_eq!(read.all().iter().map(|gap| gap.count).sum::<u64>(), all.len() as u64);
+            prop_assert!(all.iter().all(|gap| read.all().iter().any(|named| named.holds(gap))));
+        }
+    }
+}

@@ -1,0 +1,65 @@
+// What this computer's backup lacks, and the club. Both come with the verdict.
+/** @import { Gap, Member, Status } from "./types" */
+import { call } from "./agent.js";
+import { agrees, attempt, capital, count, fill, make, part, size, span, typed } from "./dom.js";
+
+/** Each kind's cause, and what mends it. */
+const KINDS = new Map([
+  ["disk", "is missing or on an absent disk. Connect the disk"],
+  ["room", "has no room in your share. Give more space, or delete what you do not need"],
+  ["unreadable", "cannot be read. Let your user read it"],
+  ["link", "is a link to files outside the folders that are kept"],
+  ["cloud", "is only in a cloud. Choose “Always keep on this device” in the cloud’s program"],
+  ["locked", "is locked by a program. Close that program"],
+  ["changed", "kept changing while it was read. Close its program"],
+  ["attributes", "is stored without some extended attributes"],
+]);
+
+const tells = typed("tells-club", HTMLInputElement);
+
+/**
+ * @param {string} text
+ * @param {() => Promise<string | void>} work
+ */
+const button = (text, work) => make("button", { onclick: () => attempt("home-said", work) }, text);
+
+/**
+ * @param {Gap} gap
+ * @param {() => void} askAgain
+ */
+function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }, askAgain) {
+  const what = `${paths > 1 ? `Each of ${count(paths, "path")} in it` : "It"} ${KINDS.get(kind) ?? "was left out"}.`;
+  const earlier = kind === "changed" ? "The last quiet version is kept too." : "An earlier version stands in.";
+  const about = [what, bytes > 0 && `${size(bytes)}.`, standIns >= paths && earlier].filter(Boolean).join(" ");
+  const keep = button("Keep its files too", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
+  const accept = button("Accept…", async () => {
+    if (!(await agrees(`Do without ${path} for good? Potluck will not warn of it again.`, "Accept"))) return;
+    await call("accept-gap", { kind, path });
+    askAgain();
+  });
+  return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, about)), ...(kind === "link" ? [keep] : []), accept);
+}
+
+/** @param {Member} member */
+function memberLine({ name, own, last_backup_ms: ms, machines }) {
+  const backup = ms === null ? "No backup is known." : `Last backup ${span((Date.now() - ms) / 1000)} ago.`;
+  const states = machines.map(([label, state]) => `${label} is ${state}`).join(", ");
+  const about = make("small", {}, states ? `${backup} ${capital(states)}.` : backup);
+  return make("li", {}, make("div", {}, make("bdi", {}, own ? `${name} (you)` : name), about));
+}
+
+/**
+ * @param {Status} status
+ * @param {() => void} askAgain
+ */
+export function showGapsAndClub({ gaps, club, concerns, computer }, askAgain) {
+  const open = (gaps ?? []).filter((gap) => !gap.accepted);
+  part("gaps-part").hidden = open.length === 0;
+  fill("gaps", ...open.map((gap) => gapLine(gap, askAgain)));
+  part("restores-only").hidden = !computer || part("back-up").hidden === false || !concerns.some(({ kind }) => kind === "unsaved");
+  part("restores-only").onclick = () => attempt("home-said", async () => (await call("choose", { restores_only: true }), askAgain()));
+  part("club-part").hidden = club.length === 0;
+  fill("club", ...club.map(memberLine));
+  tells.checked = club.some((member) => member.own && member.tells_club);
+  tells.onchange = () => attempt("home-said", async () => (await call("choose", { tells_club: tells.checked }), askAgain()));
+}

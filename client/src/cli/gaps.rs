@@ -1,0 +1,170 @@
+//! `potluck gaps`: what this computer's backups lack, and the member's word on it.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use clap::builder::BoolishValueParser;
+use serde_json::json;
+
+use super::context::Context;
+use super::failure::{Missing, Usage};
+use super::options::Options;
+use super::terminal::screen::Screen;
+use crate::agent::folder::AgentFolder;
+use crate::agent::selection::{keep_targets, on_disk};
+use crate::agent::unattended;
+use crate::archive::paths::{absolute, as_stored};
+use crate::session::home::expanded;
+use crate::session::{Choices, Session, VaultFolder};
+use crate::tasks::status::Computer;
+use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::path;
+use crate::{ExitCode, human};
+
+const UNSAVED: &str = "nothing has changed, as the choice cannot be saved";
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "A gap is something that a backup lacks, or holds in doubt. While one is open, 'potluck status' \
+does not say Yes, and this command ends with code 3. Your choices count only on this computer."
+)]
+pub(super) struct Gaps {
+    /// Accept the gaps at or below this path for good. Backups still try to store those files
+    #[arg(long, value_name = "PATH")]
+    accept: Vec<PathBuf>,
+    /// Add the target of this link, or of the links in this folder, to the nightly backup
+    #[arg(long, value_name = "PATH")]
+    keep: Vec<PathBuf>,
+    /// A program rotates its own backups in this folder of the vault: no daily snapshots of it, and no alarm
+    #[arg(long, value_name = "FOLDER")]
+    rotates: Vec<String>,
+    /// Take back --accept or --rotates for this path
+    #[arg(long, value_name = "PATH")]
+    reopen: Vec<PathBuf>,
+    /// This computer only restores or mounts, and needs no backup: on or off
+    #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    restores_only: Option<bool>,
+    #[command(flatten)]
+    pub(super) options: Options,
+}
+
+/// A typed path as a gap names it. A link stays a link.
+fn stored(typed: &Path) -> String {
+    let [written, _] = absolute(&expanded(typed.into()));
+    let real = written.parent().and_then(|above| potluck_proto::os::canonical(above).ok()).zip(written.file_name());
+    as_stored(&real.map_or_else(|| written.clone(), |(above, name)| above.join(name))).to_string_lossy().into()
+}
+
+/// Marks a folder of the present files as one that a program rotates.
+pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result<()> {
+    let key = path::dir(folder.replace(std::path::MAIN_SEPARATOR, "/")).map_err(|why| Usage(why.to_string()))?;
+    anyhow::ensure!(!key.is_empty(), Usage("only a folder can rotate, not the whole vault".into()));
+    Choices::change(vault, |it| _ = it.rotating.insert(String::from_utf8_lossy(&key).into())).context(UNSAVED)
+}
+
+pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<ExitCode> {
+    let (screen, vault) = (context.screen, context.folder()?);
+    args.rotates.iter().try_for_each(|folder| mark_rotating(&vault, folder))?;
+    args.reopen.iter().try_for_each(|path| reopen(&vault, path))?;
+    if let Some(is_on) = args.restores_only {
+        Choices::change(&vault, |it| it.restores_only = is_on).context(UNSAVED)?;
+    }
+    for link in &args.keep {
+        for target in keep_targets(&vault, stored(link).as_ref())? {
+            screen.remark(format!("From the next backup on, {} is kept too.", human::path(&target)))?;
+        }
+        AgentFolder::of(&context.home).request(&vault)?;
+    }
+    let has_chosen = args.restores_only.is_some() || args.rotates.len() + args.reopen.len() + args.keep.len() > 0;
+    if has_chosen && args.accept.is_empty() {
+        return Ok(tell_choices(screen, &Choices::of(&vault)).map(|()| ExitCode::Success)?);
+    }
+    let mut computer = read(context, &vault).await?;
+    for path in args.accept.iter().map(|path| stored(path)) {
+        let found = Vec::from_iter(computer.gaps.all().iter().filter(|gap| gap.touches(&path)));
+        let none =
+            || Missing(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())));
+        anyhow::ensure!(!found.is_empty(), none());
+        // Only what the member has seen is accepted, and no later gap beside it.
+        let seen =
+            found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
+        Choices::change(&vault, |it| it.accepted.extend(seen)).context(UNSAVED)?;
+    }
+    let choices = Choices::of(&vault);
+    computer.gaps = choices.apply(&computer.gaps);
+    tell(screen, &computer)?;
+    if !screen.json {
+        tell_choices(screen, &choices)?;
+    }
+    Ok(ExitCode::of_left_out(if args.accept.is_empty() { computer.gaps.open().count() as u64 } else { 0 }))
+}
+
+fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
+    let (before, path) = (Choices::of(vault), stored(typed));
+    let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
+    Choices::change(vault, |choices| {
+        choices.accepted.retain(|(_, accepted)| *accepted != path);
+        choices.rotating.retain(|rotating| *rotating != folder);
+    })
+    .context(UNSAVED)?;
+    let none = format!("nothing was accepted for {}: 'potluck gaps' lists your choices", human::path(typed));
+    if Choices::of(vault) == before { Err(Missing(none).into()) } else { Ok(()) }
+}
+
+async fn read(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Computer> {
+    let session = match unattended(vault)? {
+        own if own == *vault => context.open().await?,
+        nightly => Session::open(&context.environment, nightly, None).await?,
+    };
+    let state = context.state(&session, false).await?;
+    let computer = Computer::among(&session, &state, &context.snapshots(&session, &state).await?).await;
+    session.close().await;
+    Ok(computer)
+}
+
+/// A gap's path as this machine spells it, and its cause.
+pub(super) fn line(gap: &Gap) -> String {
+    let path = on_disk(gap.path.as_ref()).map_or_else(|| human::name(gap.path.as_bytes()), |path| human::path(&path));
+    format!("{path}: {}", gap.text())
+}
+
+fn remedy(kind: GapKind) -> &'static str {
+    match kind {
+        GapKind::Disk => "connect the disk; if it is gone for good, back up once with --disk-gone PATH",
+        GapKind::Room => "give more space with 'potluck join --space', or delete what you do not need",
+        GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
+        GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",
+        GapKind::Locked | GapKind::Changed => "close its program, and back up again",
+        GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
+        GapKind::Unreadable => "let your user read it, and back up again",
+        _ => "back up again, to learn the names",
+    }
+}
+
+fn tell(screen: &Screen, computer: &Computer) -> std::io::Result<()> {
+    if screen.json {
+        return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
+    }
+    let open = Vec::from_iter(computer.gaps.open());
+    for some in open.chunk_by(|one, other| one.kind == other.kind) {
+        some.iter().try_for_each(|gap| screen.line(line(gap)))?;
+        screen.remark(format!("    To mend: {}.", remedy(some[0].kind)))?;
+    }
+    screen.remark(match (computer.backed_up_ms, open.is_empty()) {
+        (None, _) => "This computer has no backup yet.".into(),
+        (Some(ms), true) => format!("The backup of {} has no open gap.", human::date(ms)),
+        (Some(_), false) => "To do without something for good: potluck gaps --accept PATH".into(),
+    })
+}
+
+fn tell_choices(screen: &Screen, choices: &Choices) -> std::io::Result<()> {
+    if screen.json {
+        return screen.object(&json!(choices));
+    }
+    let name = |path: &String| human::name(path.as_bytes());
+    let accepted = choices.accepted.iter().map(|(kind, path)| format!("Accepted: {} ({})", name(path), kind.name()));
+    let rotating = choices.rotating.iter().map(|folder| format!("Rotates, without daily snapshots: /{}", name(folder)));
+    let restores_only = choices.restores_only.then(|| "This computer only restores or mounts.".into());
+    accepted.chain(rotating).chain(restores_only).try_for_each(|line| screen.remark(line))
+}

@@ -1,0 +1,202 @@
+# What a backup lacks, how the member hears of it, and how it is mended or accepted.
+# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+
+trap 'xargs -r kill -9 <"$here/keys/.node.pid" 2>/dev/null || true' EXIT
+
+answers() { [[ $(potluck status "${@:2}" || true) == "Is the data safe? $1"* ]]; }
+as_host() { unshare --uts bash -c 'hostname "$0" && exec potluck "$@"' "$@"; }
+
+case_a_link_out_of_the_folders_is_a_gap_until_it_is_accepted() {
+    vault 2
+    mkdir disk
+    echo cat >disk/cat.jpg
+    ln -s ../disk f/Pictures
+    ln -s /bin/sh f/shell
+    ends 0 potluck backup f
+    says 'f/Pictures: 1 link to files outside'
+    eventually answers "Careful: this computer's last backup has a gap: 1 link"
+    ends 3 potluck gaps
+    says 'gaps --keep'
+    ends 0 potluck restore --target out
+    says 'has a gap at .*f/Pictures'
+    ends 3 potluck gaps --accept f/a
+    mv disk drawer
+    potluck backup f
+    ends 3 potluck gaps
+    mv drawer disk
+    potluck gaps --accept f
+    answers Yes
+    ln -s ../disk f/More
+    potluck backup f
+    ends 3 potluck gaps
+    says f/More
+    never_says 'f/Pictures: 1'
+    potluck gaps --reopen f/Pictures
+    potluck backup f disk
+    answers Yes
+}
+
+case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
+    vault
+    echo cat >cat.jpg
+    ln -s ../cat.jpg f/cat
+    head -c 3M /dev/urandom >f/large
+    potluck backup f
+    rm f/large
+    potluck backup f
+    potluck tag latest --add kept
+    potluck forget --keep-last 1 --prune
+    potluck forget latest
+    potluck undelete latest
+    potluck check --read-data
+    ends 3 potluck gaps --json
+    says '"kind":"link","path":"[^"]*/f/cat"'
+    rm f/cat
+    potluck backup f
+    silent potluck gaps --json
+}
+
+case_join_offers_the_target_of_a_link_and_one_command_keeps_it() {
+    mkdir Home disk
+    echo cat >disk/cat.jpg
+    ln -s ../disk Home/Pictures
+    ends 0 potluck found --yes --no-service --listen "$loopback:4811" --http off --space 2GB --sheet sheet.txt \
+        --folder Home
+    says 'potluck gaps --keep .*Home/Pictures'
+    potluck gaps --keep Home/Pictures
+    eventually potluck find cat.jpg
+    eventually potluck gaps
+}
+
+case_only_a_computer_with_a_backup_or_without_need_of_one_hears_yes() {
+    vault 2
+    eventually answers 'Careful: this computer has no backup yet'
+    ends 8 potluck status
+    potluck backup f --time "$(date -d '10 days ago' +%F)"
+    eventually answers "Careful: this computer's last backup was 10 d"
+    potluck backup f
+    eventually answers Yes
+    potluck --home second vault recover --sheet sheet.txt --no-passphrase
+    eventually answers 'Careful: this computer has no backup yet' --home second
+    potluck backup f --host nas
+    answers Careful --home second
+    potluck --home second gaps --restores-only on
+    ends 0 potluck --home second status
+}
+
+case_the_last_version_follows_the_path_whatever_the_host_and_the_list() {
+    needs root mounts
+    vault
+    mkdir f/disk g usb
+    echo film >usb/film
+    mount -t tmpfs none f/disk
+    echo photo >f/disk/photo
+    as_host one backup f usb
+    umount f/disk
+    mv usb drawer
+    for list in 'f usb g' 'f' 'g usb' 'f usb'; do
+        # shellcheck disable=SC2086 # It is a list.
+        ends 3 as_host "host-${#list}" backup $list
+        [[ $list != f* ]] || same "$(potluck dump latest "$here/f/disk/photo")" photo
+        [[ $list != *usb* ]] || same "$(potluck dump latest "$here/usb/film")" film
+    done
+    ends 3 potluck gaps
+    says 'usb: 1 folder .*an earlier version stands in'
+    potluck gaps --accept usb --accept f/disk
+    ends 0 potluck backup f usb
+}
+
+case_a_removed_mount_point_is_missed_after_the_list_has_shrunk() {
+    needs root mounts
+    vault
+    mkdir f/usb g
+    mount -t tmpfs none f/usb
+    echo photo >f/usb/photo
+    potluck backup f g
+    umount f/usb
+    rmdir f/usb
+    ends 3 potluck backup f
+    same "$(potluck dump latest "$here/f/usb/photo")" photo
+}
+
+case_a_small_backup_hides_no_older_gap() {
+    vault
+    echo note >note
+    ln -s ../note f/link
+    potluck backup f --time "$(date -d '4 days ago' +%F)"
+    potluck backup sheet.txt
+    ends 3 potluck gaps
+}
+
+case_a_backup_that_does_not_fit_stores_the_small_files() {
+    vault
+    quota 12MB
+    head -c 9M /dev/urandom >f/1-film
+    for n in 1 2 3 4 5 6; do head -c 900k /dev/urandom >"f/2-photo$n"; done
+    ends 1 potluck backup f
+    says 'no room for 1 file of 9 MiB'
+    same "$(potluck find '2-photo*' --json | wc -l)" 6
+    echo new >f/3-letter
+    ends 1 potluck backup f
+    potluck find 3-letter
+    quota 30MB
+    ends 0 potluck backup f
+    ends 0 potluck gaps
+    # The small files do not all fit either.
+    head -c 9M /dev/urandom >f/4-film
+    for n in $(seq 20); do head -c 900k /dev/urandom >"f/5-photo$n"; done
+    ends 1 potluck backup f
+    ends 3 potluck find 4-film
+}
+
+case_find_and_restore_reach_what_only_the_delay_keeps() {
+    vault
+    potluck vault lock --words sheet.txt
+    echo thesis >f/thesis
+    potluck backup f
+    rm f/thesis
+    potluck backup f
+    potluck forget --keep-last 1 --prune
+    ends 0 potluck find thesis
+    says forgotten
+    potluck restore "$(potluck find thesis --json | grep -oP '"snapshots":\["\K\w+')" --target out
+    same "$(<"out$here/f/thesis")" thesis
+}
+
+case_a_rotating_folder_gets_no_snapshot_and_raises_no_alarm() {
+    potluck found --yes --no-service --listen "$loopback:4811" --http off --space 2GB --sheet sheet.txt --no-folders \
+        --no-lock --no-passphrase
+    potluck agent stop
+    ends 2 potluck serve key add all --folder / --rotates
+    potluck serve key add nas --folder nas --rotates
+    mkdir week
+    for n in $(seq 12); do echo "$n" >"week/part$n"; done
+    echo letter >letter
+    potluck put -r week nas/week1
+    potluck put letter letter
+    potluck agent work
+    same "$(potluck snapshots --json | grep -oP '"entries":\K\d+')" 1
+    potluck rm -r nas/week1
+    ends 8 potluck status
+    never_says 'MUCH IS GONE'
+    potluck gaps --reopen nas
+    ends 8 potluck status
+    says 'MUCH IS GONE'
+}
+
+case_the_first_line_is_about_the_own_vault_and_the_club_is_listed() {
+    vault 2
+    potluck backup f
+    potluck --home other vault create -q --token "$(potluck node invite --data node1 --vault)" --sheet other.txt \
+        --no-passphrase --scheme 1+0
+    potluck --home other backup f
+    eventually answers Careful --home other
+    eventually answers Yes
+    ends 8 potluck status
+    says "others' data +Careful.*belongs to"
+    ends 8 potluck status --json
+    says '"safety":\{"advice":"Its owner'
+    same "$(grep -oP '"last_backup_ms":\d' "$here.said" | wc -l)" 2
+    ends 8 potluck --home other status
+    never_says "Its owner|others' data"
+}

@@ -1,0 +1,99 @@
+//! A locked machine with an agent, in a simulated cluster. It runs the agent's own commands when they are due.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use jiff::tz::TimeZone;
+use potluck::cli::Exit;
+use potluck::session::{Home, VaultFolder};
+use potluck_engine::agent::{AgentFile, Circumstances, Journal, Next, Settings, Told};
+use potluck_proto::notice::Notice;
+use tokio::task::LocalSet;
+
+use super::members::text;
+use super::processes::{Device, Processes};
+use crate::cluster::{SimCluster, quick};
+use crate::sim::{self, NetConfig, Network};
+
+pub(super) const DAY: Duration = Duration::from_secs(86_400);
+
+/// The webhook is no address, so each notice stays in the outbox.
+const SETTINGS: &str = "thin = true\n[notify]\nwebhook = 'nowhere'";
+
+pub(super) struct Desk {
+    pub(super) cluster: SimCluster,
+    pub(super) processes: Processes<()>,
+    pub(super) device: Device,
+    pub(super) vault: VaultFolder,
+    /// A folder for the user's files.
+    pub(super) top: PathBuf,
+}
+
+/// Runs a life of so many days.
+pub(super) fn simulate<T: Send + 'static, F: Future<Output = anyhow::Result<T>>>(
+    seed: u64,
+    days: u32,
+    live: impl FnOnce(Network) -> F + Send + 'static,
+) -> anyhow::Result<T> {
+    let life = move |network| async move { LocalSet::new().run_until(live(network)).await };
+    let run = move || sim::run(seed, NetConfig::homes(), DAY * (days + days / 30 + 1), life);
+    std::thread::Builder::new().stack_size(super::STACK).spawn(run)?.join().ok().context("the life has panicked")?
+}
+
+impl Desk {
+    /// Founds a cluster of so many machines, and a vault whose nodes wait for `delay` before they delete.
+    pub(super) async fn set_up(network: Network, seed: u64, machines: usize, delay: &str) -> anyhow::Result<Self> {
+        let usual =
+            potluck_node::config::Settings { http: quick().http, capacity: quick().capacity, ..Default::default() };
+        let mut cluster = SimCluster::found(network, seed, usual).await?;
+        cluster.grow(machines, machines).await?;
+        cluster.settled(Duration::from_secs(120)).await?;
+        let (top, token) = (cluster.new_folder()?, cluster.invite(true).await?.to_string());
+        let device = Device { host: "desk".into(), ip: cluster.new_ip(), home: top.join("keys") };
+        let (vault, sheet) = (Home::at(device.home.clone()).vault("default")?, text(&top.join("sheet")));
+        let mut desk = Self { cluster, processes: Processes::new(seed), device, vault, top };
+        desk.run(&["vault", "create", &token, "--no-passphrase", "--sheet", &sheet]).await?;
+        desk.run(&["vault", "lock", "--words", &sheet]).await?;
+        desk.run(&["vault", "delay", delay, "--words", &sheet]).await?;
+        fs::write(desk.vault.path().join("agent.toml"), SETTINGS)?;
+        Ok(desk)
+    }
+
+    /// Runs a command that may fail.
+    pub(super) async fn attempt(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
+        self.processes.command(&self.cluster, &self.device, words, ());
+        Ok(self.processes.ended().await.context("no process")?.3)
+    }
+
+    pub(super) async fn run(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
+        let exit = self.attempt(words).await?;
+        ensure!(exit.code == 0, "{words:?}: {exit:?}");
+        Ok(exit)
+    }
+
+    /// Does what the agent's loop does. Returns the new notices.
+    pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notice>> {
+        let (vault, clock) = (self.vault.clone(), self.processes.clock(&self.cluster));
+        let settings = Settings::read(&vault)?.context("no settings")?;
+        let next = Next::at(clock(), &TimeZone::UTC, &settings, &Journal::read(&vault), Circumstances::default());
+        if next.due_ms <= clock() {
+            self.run(&["agent", "work"]).await?;
+            tracing::info!(run = ?Journal::read(&vault).runs.last());
+        }
+        if Told::read(&vault).is_look_due(&Journal::read(&vault), clock()) {
+            self.run(&["agent", "look"]).await?;
+        }
+        let mut told = Told::read(&vault);
+        let notices = told.outbox.drain(..).inspect(|letter| tracing::info!(?letter)).map(|it| it.notice).collect();
+        told.write(&vault)?;
+        Ok(notices)
+    }
+
+    /// Skips so much time, counted from the last full hour.
+    pub(super) async fn sleep(&mut self, time: Duration) {
+        self.cluster.network.lose_all();
+        tokio::time::advance(time - Duration::from_millis(self.cluster.clock()() % 3_600_000)).await;
+    }
+}

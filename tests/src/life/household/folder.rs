@@ -1,0 +1,237 @@
+//! The member's files, and all that happens to them.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::task::JoinHandle;
+
+use super::ROOM;
+use super::databases::Database;
+use crate::life::members::text;
+use crate::vaults::noise;
+
+/// The pause between two writes of a running program.
+const WRITE_INTERVAL: Duration = Duration::from_millis(150);
+
+/// A reason for a gap. Each lasts for some days.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Trouble {
+    /// A folder of the home folder is a link to a disk that is not kept.
+    Link,
+    /// The kept disk lies in a drawer.
+    AbsentDisk,
+    /// One file is larger than the whole room.
+    Download,
+    /// A film arrives each day, and the oldest is deleted, until the room is used up.
+    Films,
+    /// A program rewrites a large file all the time.
+    RestlessFile,
+}
+
+/// One version of a file. Its bytes follow from these numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Version {
+    /// Unique, and also its modification time in seconds.
+    pub(super) number: u64,
+    pub(super) size: u64,
+    pub(super) day: u32,
+}
+
+impl Version {
+    pub(super) fn bytes(self) -> Vec<u8> {
+        noise(self.number, self.size as usize).to_vec()
+    }
+}
+
+/// What a backup that begins now should hold.
+pub(super) struct Expected {
+    pub(super) files: BTreeMap<PathBuf, Version>,
+    /// Each database with its newest committed row.
+    pub(super) databases: Vec<(PathBuf, i64)>,
+}
+
+pub(super) struct Folder {
+    top: PathBuf,
+    rng: StdRng,
+    day: u32,
+    versions: u64,
+    /// By the path under which the member knows each.
+    files: BTreeMap<PathBuf, Version>,
+    databases: Rc<[Database; 2]>,
+    keeps_music: bool,
+    /// The first and the last day of each.
+    pub(super) troubles: BTreeMap<Trouble, (u32, u32)>,
+    /// The last day on which many files were deleted or rewritten.
+    pub(super) lost_on: Option<u32>,
+}
+
+impl Folder {
+    pub(super) fn fill(top: &Path, seed: u64) -> anyhow::Result<Self> {
+        fs::create_dir_all(top.join("home/Mail"))?;
+        let (databases, rng) = (Rc::new(Database::both(&top.join("home/Mail"))?), StdRng::seed_from_u64(seed));
+        let (files, troubles) = Default::default();
+        let mut folder = Self {
+            top: top.into(),
+            rng,
+            day: 0,
+            versions: 1_000_000_000,
+            files,
+            databases,
+            keeps_music: false,
+            troubles,
+            lost_on: None,
+        };
+        for (place, count) in [("home/Letters", 25), ("home/Photos", 25), ("disk/Archive", 5), ("music", 3)] {
+            (0..count).try_for_each(|_| folder.add(place, 600))?;
+        }
+        Ok(folder)
+    }
+
+    fn add(&mut self, place: &str, size: u64) -> std::io::Result<()> {
+        self.write(self.top.join(place).join(format!("file-{}", self.versions)), size)
+    }
+
+    fn write(&mut self, path: PathBuf, size: u64) -> std::io::Result<()> {
+        self.versions += 1;
+        let version = Version { number: self.versions, size, day: self.day };
+        path.parent().map(fs::create_dir_all).transpose()?;
+        fs::write(&path, version.bytes())?;
+        File::open(&path)?.set_modified(UNIX_EPOCH + Duration::from_secs(version.number))?;
+        self.files.insert(path, version);
+        Ok(())
+    }
+
+    fn remove(&mut self, path: &Path) -> std::io::Result<()> {
+        self.files.remove(path);
+        fs::remove_file(path)
+    }
+
+    fn below(&self, place: &str) -> Vec<PathBuf> {
+        self.files.keys().filter(|path| path.starts_with(self.top.join(place))).cloned().collect()
+    }
+
+    /// The path under which a trouble keeps files from the backup.
+    pub(super) fn place_of(&self, trouble: Trouble) -> PathBuf {
+        self.top.join(match trouble {
+            Trouble::Link => "home/Pictures",
+            Trouble::AbsentDisk => "disk/Archive",
+            Trouble::Download => "home/Downloads",
+            Trouble::Films => "home/Films",
+            Trouble::RestlessFile => "home/Machines",
+        })
+    }
+
+    /// Ends the troubles whose time is over, and does an ordinary day's work.
+    pub(super) fn begin_day(&mut self, day: u32) -> anyhow::Result<()> {
+        self.day = day;
+        for (trouble, _) in Vec::from_iter(self.troubles.extract_if(.., |_, (_, last)| *last < day)) {
+            self.end(trouble)?;
+        }
+        let place = ["home/Letters", "home/Photos"][self.rng.random_range(0..2)];
+        let some = self.below(place).into_iter().sample(&mut self.rng, 30);
+        match (self.rng.random_range(0..4), some.iter().choose(&mut self.rng)) {
+            (0, Some(path)) => self.write(path.clone(), 700)?,
+            (1 | 2, Some(path)) if some.len() == 30 => self.remove(path)?,
+            _ => self.add(place, 900)?,
+        }
+        if self.troubles.contains_key(&Trouble::Films) {
+            self.add("home/Films", ROOM / 16)?;
+            self.below("home/Films").iter().rev().skip(2).try_for_each(|path| self.remove(path))?;
+        }
+        Ok(self.databases.iter().try_for_each(Database::write)?)
+    }
+
+    pub(super) fn begin(&mut self, trouble: Trouble) -> std::io::Result<()> {
+        if self.troubles.contains_key(&trouble) {
+            return Ok(());
+        }
+        let (place, days) = (self.place_of(trouble), self.rng.random_range(1..25));
+        self.troubles.insert(trouble, (self.day, self.day + days));
+        match trouble {
+            Trouble::Link => {
+                fs::create_dir_all(self.top.join("second"))?;
+                std::os::unix::fs::symlink(self.top.join("second"), place)?;
+                (0..4).try_for_each(|_| self.add("home/Pictures", 500))
+            }
+            Trouble::AbsentDisk => fs::rename(self.top.join("disk"), self.top.join("drawer")),
+            Trouble::Download => self.add("home/Downloads", ROOM + (1 << 20)),
+            Trouble::Films => Ok(()),
+            Trouble::RestlessFile => self.write(place.join("image"), 40_000),
+        }
+    }
+
+    fn end(&mut self, trouble: Trouble) -> std::io::Result<()> {
+        let place = self.place_of(trouble);
+        if trouble == Trouble::AbsentDisk {
+            return fs::rename(self.top.join("drawer"), self.top.join("disk"));
+        }
+        self.below(&text(&place)).iter().try_for_each(|path| self.remove(path))?;
+        if trouble == Trouble::Link { fs::remove_file(place) } else { Ok(()) }
+    }
+
+    pub(super) fn delete_many(&mut self) -> std::io::Result<()> {
+        self.lost_on = Some(self.day);
+        let count = self.rng.random_range(3..30);
+        self.below("home/Photos").iter().take(count).try_for_each(|path| self.remove(path))
+    }
+
+    /// Malware overwrites all letters, and may rename them.
+    pub(super) fn scramble(&mut self) -> std::io::Result<()> {
+        self.lost_on = Some(self.day);
+        let renames = self.rng.random();
+        for path in self.below("home/Letters") {
+            self.remove(&path)?;
+            self.write(if renames { path.with_extension(format!("{}", self.day)) } else { path }, 650)?;
+        }
+        Ok(())
+    }
+
+    /// Moves all photos into a new folder.
+    pub(super) fn rename(&mut self) -> std::io::Result<()> {
+        let album = self.top.join(format!("home/Photos/{}", self.day));
+        fs::create_dir_all(&album)?;
+        for path in self.below("home/Photos") {
+            let (new, version) = (album.join(path.file_name().unwrap_or_default()), self.files.remove(&path));
+            fs::rename(&path, &new)?;
+            self.files.extend(version.map(|version| (new, Version { day: self.day, ..version })));
+        }
+        Ok(())
+    }
+
+    pub(super) fn change_the_list(&mut self) {
+        self.keeps_music = !self.keeps_music;
+    }
+
+    pub(super) fn profile(&self) -> String {
+        let places = ["home", "disk/Archive", "music"].map(|place| text(&self.top.join(place)));
+        format!("[backup]\npaths = {:?}\n", &places[..2 + usize::from(self.keeps_music)])
+    }
+
+    pub(super) fn expected(&self) -> anyhow::Result<Expected> {
+        let mut files = self.files.clone();
+        files.retain(|path, _| self.keeps_music || !path.starts_with(self.top.join("music")));
+        let databases = self.databases.iter().map(|it| Ok((it.path.clone(), it.committed()?)));
+        Ok(Expected { files, databases: databases.collect::<anyhow::Result<_>>()? })
+    }
+
+    /// The programs that write while a backup runs.
+    pub(super) fn start_writers(&self) -> JoinHandle<anyhow::Result<()>> {
+        let (databases, image) = (self.databases.clone(), self.place_of(Trouble::RestlessFile).join("image"));
+        tokio::task::spawn_local(async move {
+            for round in 1..=40 {
+                tokio::time::sleep(WRITE_INTERVAL).await;
+                databases.iter().try_for_each(Database::write)?;
+                if image.exists() {
+                    fs::write(&image, [round; 40_000])?;
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,209 @@
+//! The oracle for files. It has three rules:
+//!
+//! 1. After a backup each file comes back as it was, or the member has had a notice and `status` is not Yes.
+//! 2. A version that vanished less than 90 days ago can be found and restored, unless a notice has said otherwise.
+//! 3. Each notice has a cause, and a member without trouble gets at most two.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::notice::Notice;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use serde_json::Value;
+
+use super::Household;
+use super::databases::is_sound;
+use super::folder::{Expected, Folder, Trouble, Version};
+use crate::life::desk::Desk;
+use crate::life::members::text;
+use crate::life::processes::{field, objects};
+
+const KEPT_DAYS: u32 = 90;
+
+/// Films take room for 90 days, and then for the delay of 30 days and a week until the next prune.
+const CROWDED_DAYS: u32 = KEPT_DAYS + 30 + 7;
+
+#[derive(Default)]
+pub(super) struct Judge {
+    day: u32,
+    year: Household,
+    /// The versions that the last backup has brought back.
+    stored: BTreeMap<PathBuf, Version>,
+    /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
+    vanished: Vec<(PathBuf, Version, u32)>,
+    /// The last day with each trouble, and the last with a wrong clock.
+    troubled: BTreeMap<Trouble, u32>,
+    wrong_clock_on: Option<u32>,
+    /// The first day after the last large loss on which the machine was on.
+    loss_seen_on: Option<u32>,
+    /// The last notice of a gap, and the last warning that vanished files go early.
+    told_on: Option<u32>,
+    warned_on: Option<u32>,
+}
+
+fn restored(target: &Path, path: &Path) -> PathBuf {
+    target.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// The bytes of a restored file. A restored link would lead to the original, and does not count.
+fn read_restored(target: &Path, path: &Path) -> Option<Vec<u8>> {
+    let real = restored(target, path).canonicalize().ok()?;
+    real.starts_with(target.canonicalize().ok()?).then(|| fs::read(real).ok())?
+}
+
+impl Judge {
+    fn fault(&mut self, kind: &'static str, example: String) {
+        self.year.faults.entry(kind).or_insert_with(|| (0, format!("day {}: {example}", self.day))).0 += 1;
+    }
+
+    pub(super) fn hear(&mut self, day: u32, folder: &Folder, is_clock_wrong: bool, notices: Vec<Notice>) {
+        self.day = day;
+        self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
+        self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
+        if folder.lost_on > self.loss_seen_on {
+            self.loss_seen_on = Some(day);
+        }
+        let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
+        for Notice { cause, text, .. } in notices {
+            let had = |days, trouble| within(days, self.troubled.get(&trouble).copied());
+            let is_crowded = had(CROWDED_DAYS, Trouble::Films);
+            let has_cause = match &cause[..] {
+                "well" => self.year.notices.iter().any(|(_, cause)| cause != "well"),
+                "failed" => had(0, Trouble::AbsentDisk),
+                "left-out" => had(0, Trouble::Link) || had(0, Trouble::RestlessFile),
+                "room" => had(0, Trouble::Download) || is_crowded,
+                "thinning" => is_crowded,
+                // One reminder follows.
+                "shrunk" => within(8, self.loss_seen_on),
+                "upkeep" => within(0, self.wrong_clock_on),
+                _ => false,
+            };
+            if !has_cause {
+                self.fault("a notice has no cause", format!("{cause}: {text}"));
+            }
+            match &cause[..] {
+                "failed" | "left-out" | "room" => self.told_on = Some(day),
+                "thinning" => self.warned_on = Some(day),
+                _ => {}
+            }
+            self.year.notices.push((day, cause));
+        }
+    }
+
+    /// Restores the newest snapshot, and compares it with the files as they were `before` the backup.
+    /// `now_ms` is the time by the member's clock.
+    pub(super) async fn after_backup(
+        &mut self,
+        desk: &mut Desk,
+        folder: &Folder,
+        before: Expected,
+        now_ms: u64,
+    ) -> anyhow::Result<()> {
+        let (target, status) = (desk.top.join("restored"), desk.attempt(&["status"]).await?);
+        let (answer, mut lacking) = (field(&status, "safety"), Vec::new());
+        // "latest" passes over a snapshot from a clock that was ahead, and `restore` says so.
+        let off = |snapshot: &Value| snapshot["time_ms"].as_u64().map(|ms| ms.abs_diff(now_ms));
+        let newest = match self.wrong_clock_on == Some(self.day) {
+            true => {
+                objects(&desk.run(&["snapshots"]).await?).into_iter().min_by_key(off).map(|mut last| last["id"].take())
+            }
+            false => None,
+        };
+        desk.attempt(&[
+            "restore",
+            newest.as_ref().and_then(Value::as_str).unwrap_or("latest"),
+            "--target",
+            &text(&target),
+        ])
+        .await?;
+        let mut stored = BTreeMap::new();
+        for (path, version) in &before.files {
+            let bytes = read_restored(&target, path).unwrap_or_default();
+            let is = |version: &Version| bytes.len() as u64 == version.size && bytes == version.bytes();
+            if path.starts_with(folder.place_of(Trouble::RestlessFile)) {
+                let is_whole = !bytes.is_empty() && (is(version) || bytes.iter().all(|byte| *byte == bytes[0]));
+                lacking.extend((!is_whole).then_some((path.clone(), version.day)));
+            } else if is(version) {
+                stored.insert(path.clone(), *version);
+            } else {
+                lacking.push((path.clone(), version.day));
+                match self.stored.get(path) {
+                    Some(old) if is(old) => _ = stored.insert(path.clone(), *old),
+                    Some(_) => self.fault("a file that exists has dropped out of the backup", text(path)),
+                    None => {}
+                }
+            }
+        }
+        let torn = before.databases.iter().filter(|(path, rows)| !is_sound(&restored(&target, path), *rows));
+        lacking.extend(torn.map(|(path, _)| (path.clone(), self.day)));
+        self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
+        self.judge_gaps(folder, &lacking, &answer, &field(&status, "gaps"));
+        // A file that has only moved has not vanished.
+        let is_gone = |version: &Version| before.files.values().all(|other| other.number != version.number);
+        for (path, version) in std::mem::replace(&mut self.stored, stored) {
+            if is_gone(&version) && self.stored.get(&path) != Some(&version) {
+                self.vanished.push((path, version, self.day));
+            }
+        }
+        Ok(target.exists().then(|| fs::remove_dir_all(target)).transpose().map(drop)?)
+    }
+
+    /// `lacking` has the files that did not come back, each with the day of its last change.
+    fn judge_gaps(&mut self, folder: &Folder, lacking: &[(PathBuf, u32)], answer: &Value, gaps: &Value) {
+        let since = |(path, changed_on): &(PathBuf, u32)| {
+            let trouble = folder.troubles.iter().find(|(trouble, _)| path.starts_with(folder.place_of(**trouble)));
+            trouble.map_or(*changed_on, |(_, (first, _))| *first)
+        };
+        if let Some((path, _)) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
+            self.fault("a file is lacking, and no notice has come", text(path));
+        }
+        let in_doubt = [Trouble::AbsentDisk, Trouble::RestlessFile];
+        let named = Vec::from_iter(gaps.as_array().into_iter().flatten().filter_map(|gap| gap["path"].as_str()));
+        match lacking.iter().find(|(path, _)| !named.iter().any(|gap| path.starts_with(gap))) {
+            _ if self.wrong_clock_on == Some(self.day) => {}
+            Some((path, _)) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
+            Some((path, _)) => self.fault("a file is lacking, and status does not name it", text(path)),
+            None if lacking.is_empty() == (answer["answer"] == "yes") => {}
+            // These are in doubt even if the backup happens to have them whole.
+            None if in_doubt.iter().any(|it| folder.troubles.contains_key(it)) && answer["answer"] == "careful" => {}
+            None => self.fault("the answer does not fit the files", answer.to_string()),
+        }
+    }
+
+    /// Looks for all that has vanished lately, and restores one of them.
+    pub(super) async fn look_for_vanished(&mut self, desk: &mut Desk, rng: &mut StdRng) -> anyhow::Result<()> {
+        let day = self.day;
+        self.vanished.retain(|(.., on)| day < on + KEPT_DAYS);
+        if self.vanished.is_empty() {
+            return Ok(());
+        }
+        let found = objects(&desk.attempt(&["find", "file-*"]).await?);
+        let by_time = BTreeMap::from_iter(found.iter().filter_map(|it| Some((it["mtime_ns"].as_u64()?, it))));
+        let hit = |version: &Version| by_time.get(&(version.number * 1_000_000_000)).copied();
+        self.year.judged.1 += self.vanished.len() as u64;
+        let missing = Vec::from_iter(self.vanished.extract_if(.., |(_, version, _)| hit(version).is_none()));
+        // The member is reminded each week while versions go early, and the nodes keep them for 30 days more.
+        if let Some((path, _, on)) = missing.first().filter(|_| self.warned_on.is_none_or(|on| day > on + 60)) {
+            self.fault("a file that vanished lately cannot be found", format!("{} of day {on}", text(path)));
+        }
+        let Some((version, hit)) = self.vanished.iter().choose(rng).and_then(|it| Some((it.1, hit(&it.1)?))) else {
+            return Ok(());
+        };
+        let (target, path) = (desk.top.join("found"), Path::new("/").join(hit["path"].as_str().unwrap_or_default()));
+        let id = hit["snapshots"].as_array().and_then(|ids| ids.last()?.as_str()).unwrap_or_default();
+        let exit = desk.attempt(&["restore", id, &text(&path), "--target", &text(&target)]).await?;
+        if read_restored(&target, &path) != Some(version.bytes()) {
+            self.fault("a file that was found cannot be restored", format!("{}: {}", text(&path), exit.err));
+        }
+        Ok(target.exists().then(|| fs::remove_dir_all(target)).transpose().map(drop)?)
+    }
+
+    pub(super) fn end(mut self, has_trouble: bool) -> Household {
+        if !has_trouble && self.year.notices.len() > 2 {
+            self.fault("a member without trouble gets many notices", format!("{:?}", self.year.notices));
+        }
+        self.year
+    }
+}
