@@ -4,6 +4,7 @@
 trap 'xargs -r kill -9 <"$here/keys/.node.pid" 2>/dev/null || true' EXIT
 
 answers() { [[ $(potluck status "${@:2}" || true) == "Is the data safe? $1"* ]]; }
+# shellcheck disable=SC2016 # The inner shell expands them.
 as_host() { unshare --uts bash -c 'hostname "$0" && exec potluck "$@"' "$@"; }
 
 case_a_link_out_of_the_folders_is_a_gap_until_it_is_accepted() {
@@ -54,6 +55,23 @@ case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
     rm f/cat
     potluck backup f
     silent potluck gaps --json
+}
+
+case_the_record_outlasts_a_prune_by_the_last_release() {
+    [ -n "${RELEASED_0_3:-}" ] || skip "needs RELEASED_0_3, the path of version 0.3.0"
+    vault
+    echo cat >cat.jpg
+    ln -s ../cat.jpg f/cat
+    head -c 3M /dev/urandom >f/large
+    potluck backup f
+    rm f/large
+    potluck backup f
+    "$RELEASED_0_3" forget --keep-last 1 --prune
+    "$RELEASED_0_3" check --read-data
+    "$RELEASED_0_3" restore latest --target out
+    same "$(<"out$here/f/a")" 1
+    ends 3 potluck gaps
+    says f/cat
 }
 
 case_join_offers_the_target_of_a_link_and_one_command_keeps_it() {
@@ -199,4 +217,27 @@ case_the_first_line_is_about_the_own_vault_and_the_club_is_listed() {
     same "$(grep -oP '"last_backup_ms":\d' "$here.said" | wc -l)" 2
     ends 8 potluck --home other status
     never_says "Its owner|others' data"
+}
+
+case_a_member_who_has_agreed_is_named_when_its_backups_stop() {
+    vault 2
+    potluck backup f
+    potluck --home other vault create -q --token "$(potluck node invite --data node1 --vault)" --sheet other.txt \
+        --no-passphrase
+    potluck --home other backup f --time "$(date -d '5 days ago' +%F)"
+    ends 1 potluck notify --webhook "http://$loopback:9/"
+    looks() {
+        potluck --home other status >/dev/null || true
+        rm -f keys/default/agent.told
+        echo '{"since_ms":1}' >keys/default/agent.journal
+        potluck agent look
+        ends 0 cat keys/default/agent.told
+    }
+    looks
+    never_says 'more than three days'
+    # The page's box writes this.
+    echo '{"tells_club":true}' >other/default/choices.json
+    looks
+    says '"cause": ?"friend"'
+    says 'more than three days by: '
 }

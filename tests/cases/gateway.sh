@@ -313,6 +313,7 @@ case_the_agent_serves_the_manuals_pages_one_after_the_other() {
     potluck agent stop
     ends 8 potluck status
     says 'gateway +DOWN'
+    says "this computer's gateway is down"
     truncate -s 20 keys/default/gateway.json
     ends 8 potluck status
     says 'gateway +cannot start again'

@@ -150,6 +150,7 @@ step_cases() {
     install_packages "${missing[@]}"
     offer_released RELEASED b4e8215
     offer_released RELEASED_0_2 573cc50
+    offer_released RELEASED_0_3 b576cb2
     tests/cases/run "$PROGRAM"
 }
 
