@@ -252,6 +252,7 @@ test("one file or several are downloaded, and what is left out is named", async 
 });
 
 test("a gap is mended or accepted with a click, and the club is shown", async () => {
+  const papers = page.url();
   for (const name of ["Scans", "Films"]) {
     write(`second/${name}/one`, name);
     fs.symlinkSync(at(`second/${name}`), at(`Photos/${name}`));
@@ -270,7 +271,7 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await says(page, "club", /desk \(you\).*Last backup.*is up/is);
   await press(page.getByLabel("Tell the others"), "Space");
   await eventually(() => assert(JSON.parse(potluck("status", "--json")).club.find(({ own }) => own).tells_club));
-  await press(tab("Find files"));
+  await page.goto(papers);
 });
 
 test("strangers get nothing, no file runs, and no request sets a command", async () => {

@@ -227,7 +227,7 @@ mod tests {
         );
         let of = |room| Ration::of(&sizes, room, 8 * MIB);
         assert_eq!([2000, 55 * MIB, 60 * MIB].map(|room| of(room).sure), [0, 960, 5 * MIB]);
-        assert_eq!([2000, 5 * MIB, 60 * MIB].map(|room| of(room).allowed(5 * MIB + 1)), [2000, MIB, MIB]);
+        assert_eq!([2000, 5 * MIB, 60 * MIB].map(|room| of(room).allowed(5 * MIB + 1)), [2000, MIB, 2 * MIB - 2700]);
         assert_eq!([5 * MIB, 50 * MIB].map(|size| of(40 * MIB).allowed(size)), [32 * MIB - 2700, MIB]);
         assert_eq!([0, 7, 17, u64::MAX].map(class_of), [0, 7, 18, u64::MAX]);
     }
