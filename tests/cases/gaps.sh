@@ -174,6 +174,8 @@ case_find_and_restore_reach_what_only_the_delay_keeps() {
     potluck backup f
     rm f/thesis
     potluck backup f
+    ends 3 potluck restore "$here/f/thesis" --target out
+    says 'f/thesis is not in the backup .* has it: give [0-9a-f]{8} as'
     potluck forget --keep-last 1 --prune
     ends 0 potluck find thesis
     says forgotten

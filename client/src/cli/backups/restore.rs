@@ -1,7 +1,7 @@
 //! `potluck restore`: its options and its summary.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -21,11 +21,14 @@ use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::human::{self, short};
 use crate::os::names;
 use crate::session::home::expanded;
-use crate::session::{ListedSnapshot, Session, State};
+use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, last_quiet_version, pick};
 use crate::tasks::{TaskError, Unobserved};
 use crate::vault::gaps::{Gap, GapKind};
+
+/// Most snapshots that are searched for a path that the chosen one lacks.
+const SEARCHED: usize = 120;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
@@ -76,10 +79,16 @@ pub(crate) struct RestoreSnapshot {
     pub(crate) options: Options,
 }
 
-pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
-    let session = context.open().await?;
-    let state = context.state_at(&session, args.at, false).await?;
-    let mut all = args.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+/// The snapshots among which to choose. A date or a path in the place of the id becomes "latest".
+async fn candidates(
+    context: &Context<'_>,
+    (session, state): (&Session, &State),
+    args: &mut RestoreSnapshot,
+) -> anyhow::Result<Vec<ListedSnapshot>> {
+    if Path::new(&args.snapshot).is_absolute() {
+        args.paths.insert(0, std::mem::replace(&mut args.snapshot, "latest".into()).into());
+    }
+    let mut all = args.filter.filter().among(&context.snapshots(session, state).await?)?;
     if args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']) {
         let until_ms = crate::dates::parse_end(&args.snapshot).map_err(Usage)?;
         let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
@@ -88,16 +97,26 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         args.snapshot = "latest".into();
     }
     keep_those_of(&mut all, &args.snapshot, &args.paths);
-    if matches!(pick(&Unobserved, &session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
-        all.extend(session.past().await.forgotten(&state).await?);
+    if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
+        all.extend(session.past().await.forgotten(state).await?);
     }
+    Ok(all)
+}
+
+pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let state = context.state_at(&session, args.at, false).await?;
+    let all = candidates(context, (&session, &state), &mut args).await?;
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
     let paths = if args.paths.is_empty() { &root[..] } else { &args.paths };
     let mut found = Vec::new();
     for path in paths {
-        found.push(find_of_machine(&reader, path).await?);
+        found.push(match find_of_machine(&reader, path).await {
+            Err(SessionError::NotFound(_)) => return Err(not_in((&session, &state), (&all, kept), path).await),
+            found => found?,
+        });
     }
     let asked =
         Vec::from_iter(found.iter().map(|(key, _)| format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))));
@@ -174,6 +193,23 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))
+}
+
+/// The error for a path that the chosen snapshot lacks. It names the newest of the last snapshots that has the path.
+async fn not_in(
+    (session, state): (&Session, &State),
+    (all, kept): (&[ListedSnapshot], &ListedSnapshot),
+    path: &OsStr,
+) -> anyhow::Error {
+    let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&kept.id));
+    for other in all.iter().rev().take(SEARCHED) {
+        if find_of_machine(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
+            let (id, date) = (short(&other.id), human::date(other.snapshot.time_ms));
+            return Missing(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
+        }
+    }
+    Missing(format!("{lacking}: 'potluck find NAME' looks everywhere, and 'potluck gaps' lists what was left out"))
+        .into()
 }
 
 /// Warns of what the snapshot lacks of the `asked` paths, and offers the last quiet version of a file that is in doubt.
