@@ -255,6 +255,7 @@ case_files_that_have_gone_are_told_and_their_last_backup_is_spared() {
     potluck agent set --keep-daily 1 --keep-weekly 0 --keep-monthly 0 --keep-yearly 0
     works
     eventually heard 1 'have gone.*300 files were deleted'
+    [[ $(potluck status || true) =~ files\ gone\ +300.*potluck\ restore\ [0-9a-f]{8} ]]
     for _ in 1 2 3 4 5 6 7; do
         sed -i -E 's/"thinned_ms":[0-9]+/"thinned_ms":0/' keys/default/agent.journal
         potluck agent work

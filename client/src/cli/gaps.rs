@@ -66,7 +66,10 @@ pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result
 pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<ExitCode> {
     let (screen, vault) = (context.screen, context.folder()?);
     args.rotates.iter().try_for_each(|folder| mark_rotating(&vault, folder))?;
-    args.reopen.iter().try_for_each(|path| reopen(&vault, path))?;
+    for path in &args.reopen {
+        reopen(&vault, path)?;
+        screen.remark(format!("Your choice for {} is taken back.", human::path(path)))?;
+    }
     if let Some(is_on) = args.restores_only {
         Choices::change(&vault, |it| it.restores_only = is_on).context(UNSAVED)?;
     }
@@ -131,8 +134,8 @@ pub(super) fn line(gap: &Gap) -> String {
 
 fn remedy(kind: GapKind) -> &'static str {
     match kind {
-        GapKind::Disk => "connect the disk; if it is gone for good, back up once with --disk-gone PATH",
-        GapKind::Room => "give more space with 'potluck join --space', or delete what you do not need",
+        GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
+        GapKind::Room => "give more space ('potluck join --space'), ask for a larger quota, or delete something",
         GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
         GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",
         GapKind::Locked | GapKind::Changed => "close its program, and back up again",

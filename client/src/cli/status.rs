@@ -30,6 +30,9 @@ const ACCOUNTS_SHOWN: usize = 12;
 /// Most gaps on the screen.
 const GAPS_SHOWN: usize = 4;
 
+/// For so many days a large loss of this computer's files is shown.
+const LOSS_DAYS: u64 = 30;
+
 pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
     let asked = if let Some(data) = args.node_folder(context)? {
@@ -119,6 +122,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if open.len() > GAPS_SHOWN {
         table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - GAPS_SHOWN));
     }
+    status.chores.last_loss(LOSS_DAYS, now_ms).into_iter().for_each(|(_, text)| table.fact("files gone", text));
     if let Some(agent) = agent {
         let last =
             agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));

@@ -7,7 +7,7 @@ use potluck_proto::verdict::Answer;
 
 use super::{Cause, DAY_MS, HOUR_MS, Hold, Journal, Outcome};
 use crate::human;
-use crate::tasks::housekeeping::{Chores, WARNING_DAYS, were};
+use crate::tasks::housekeeping::{Chores, WARNING_DAYS};
 use crate::tasks::status::{OVERDUE_MS, Status};
 
 /// A machine that wakes gets so long to catch up before its backup counts as overdue.
@@ -19,7 +19,7 @@ const REPAIR_MS: u64 = 6 * HOUR_MS;
 
 const SEE: &str = "'potluck open' says more.";
 
-const MORE_ROOM: &str = "Give more space with 'potluck join --space', or keep less.";
+const MORE_ROOM: &str = "Give more space with 'potluck join --space', ask for a larger quota, or keep less.";
 
 /// A cause that holds now.
 #[derive(Debug, Clone, Default)]
@@ -68,19 +68,8 @@ impl Findings {
     }
 
     fn add_chores(&mut self, chores: &Chores, now_ms: u64) {
-        let loss =
-            chores.shrunk.last().filter(|it| chores.true_ms.unwrap_or(now_ms).abs_diff(it.found_ms) < 8 * DAY_MS);
-        let text = loss.map(|last| {
-            // One run may have compared several backups.
-            let all = || chores.shrunk.iter().filter(|it| it.found_ms == last.found_ms);
-            format!(
-                "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It \
-                 stays for at least 90 days.",
-                were(all().map(|it| it.files).sum()),
-                human::date(all().map(|it| it.before_ms).min().unwrap_or(last.before_ms))
-            )
-        });
-        self.set_event(Cause::Shrunk, loss.map(|it| it.found_ms), text);
+        let (found_ms, text) = chores.last_loss(8, now_ms).unzip();
+        self.set_event(Cause::Shrunk, found_ms, text);
         let text = chores.crowded_ms.map(|_| {
             format!(
                 "Room runs short. From {WARNING_DAYS} days after the first notice of this, the last versions of deleted \

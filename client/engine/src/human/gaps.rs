@@ -40,7 +40,7 @@ impl Gap {
             (GapKind::Link | GapKind::Attributes | GapKind::Unknown, _) => String::new(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),
-            (_, 0) => "; no earlier version is stored".into(),
+            (_, 0) => "; no earlier version stands in".into(),
             (_, all) if all >= self.count => "; an earlier version stands in".into(),
             (_, some) => format!("; an earlier version stands in for {some}"),
         };

@@ -116,11 +116,14 @@ pub(crate) struct Shrunk {
     pub(crate) found_ms: u64,
     /// The time of the snapshot that still has the files.
     pub(crate) before_ms: u64,
+    /// Its id. Older versions did not note it.
+    #[serde(default)]
+    before: Option<String>,
     pub(crate) files: u64,
 }
 
 /// For example "3 files were".
-pub(crate) fn were(files: u64) -> String {
+fn were(files: u64) -> String {
     potluck_proto::human::many(files, "file was", "files were")
 }
 
@@ -147,6 +150,26 @@ impl Chores {
         damaged
             .or(self.true_ms.map(|_| clock))
             .or((self.failed.1 >= STUCK_DAYS).then_some("Thinning or checking has failed for two weeks."))
+    }
+
+    /// The last large loss, if it was found within so many days: when that was, and how its files come back.
+    #[must_use]
+    pub fn last_loss(&self, days: u64, now_ms: u64) -> Option<(u64, String)> {
+        let found_ms = self.shrunk.last()?.found_ms;
+        // One run may have compared several backups.
+        let all = || self.shrunk.iter().filter(|it| it.found_ms == found_ms);
+        let first = all().min_by_key(|it| it.before_ms)?;
+        let commands = first.before.as_deref().map(human::short).map(|id| {
+            format!(" 'potluck diff {id} latest' lists them, and 'potluck restore {id} --target FOLDER' gets them.")
+        });
+        let text = format!(
+            "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It stays \
+             for at least 90 days.{}",
+            were(all().map(|it| it.files).sum()),
+            human::date(first.before_ms),
+            commands.unwrap_or_default()
+        );
+        (self.true_ms.unwrap_or(now_ms).abs_diff(found_ms) < days * DAY_MS).then_some((found_ms, text))
     }
 
     /// Notes that a run's chores begin. Save this at once: a run that is killed then counts as unfinished.
@@ -258,9 +281,10 @@ impl Housekeeping<'_> {
         let new = Vec::from_iter((0..own.len()).filter(|at| is_new(own[*at])).rev().take(COMPARED));
         let mut lost = 0;
         for at in new.into_iter().rev() {
-            for (before_ms, files) in self.losses(&state, &own[..at], own[at]).await? {
+            for (kept, files) in self.losses(&state, &own[..at], own[at]).await? {
+                let (before_ms, before) = (kept.snapshot.time_ms, Some(kept.id.clone()));
                 if chores.shrunk.iter().all(|known| known.before_ms != before_ms) {
-                    chores.shrunk.push(Shrunk { found_ms: now_ms, before_ms, files });
+                    chores.shrunk.push(Shrunk { found_ms: now_ms, before_ms, before, files });
                     lost += files;
                 }
             }
@@ -271,14 +295,14 @@ impl Housekeeping<'_> {
         Ok((lost > 0).then(|| format!("Since the backup before, {} deleted or rewritten.", were(lost))))
     }
 
-    /// The large losses of a backup, each with the time of the snapshot that still has the files. Each folder is
+    /// The large losses of a backup, each with the snapshot that still has the files. Each folder is
     /// compared with the last of the `earlier` snapshots that had it.
-    async fn losses(
+    async fn losses<'k>(
         &self,
         state: &State,
-        earlier: &[&ListedSnapshot],
+        earlier: &[&'k ListedSnapshot],
         new: &ListedSnapshot,
-    ) -> Result<Vec<(u64, u64)>, TaskError> {
+    ) -> Result<Vec<(&'k ListedSnapshot, u64)>, TaskError> {
         let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
         for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/")) {
             let covers = |path: &Bytes| is_within(&String::from_utf8_lossy(folder), &String::from_utf8_lossy(path));
@@ -292,7 +316,7 @@ impl Housekeeping<'_> {
         for ((older, before), folders) in groups {
             let row = (before.map(|at| reader(earlier[at])), reader(earlier[older]), reader(new));
             let files = losses::large_loss(self.session, (row.0.as_ref(), &row.1, &row.2), &folders).await?;
-            losses.extend((files > 0).then_some((earlier[older].snapshot.time_ms, files)));
+            losses.extend((files > 0).then_some((earlier[older], files)));
         }
         Ok(losses)
     }
