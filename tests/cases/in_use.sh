@@ -4,6 +4,12 @@
 # A real program: it commits twenty times a second, and ends at the first error. It would not wait for a lock.
 writes() { while echo "$2"; do sleep 0.05; done | sqlite3 -bail "$1"; }
 
+# backs_up_slowly FILE: the first read of that file takes a second, so that its writer gets a turn on a busy machine.
+backs_up_slowly() {
+    strace -f -qq -o /dev/null -P "$here/$1" -e trace=read,pread64 -e inject=read,pread64:delay_exit=1000000:when=1 \
+        potluck backup f
+}
+
 ADD='insert into photo select hex(randomblob(8)), randomblob(3000) from generate_series(1, 5);'
 CHANGE='update photo set name = hex(randomblob(8)) where rowid % 400 = abs(random()) % 400;'
 
@@ -63,24 +69,26 @@ case_a_database_never_gets_the_log_of_another_version() {
 }
 
 case_a_dump_that_is_being_written_anew_is_no_log() {
+    needs strace
     vault
     head -c 20M /dev/zero >f/dump.sql
     potluck backup f
     head -c 3M /dev/urandom >f/dump.sql
     while date +%N >>f/dump.sql; do sleep 0.02; done &
-    ends 3 potluck backup f --limit-upload 2MB
+    ends 3 backs_up_slowly f/dump.sql
 }
 
 case_a_growing_log_is_no_gap_and_a_restless_file_keeps_its_quiet_version() {
+    needs strace
     vault
     echo quiet >f/image
     potluck backup f
     head -c 3M /dev/urandom >f/big.log
     while date +%N >>f/big.log; do sleep 0.02; done &
-    ends 0 potluck backup f --limit-upload 2MB
+    ends 0 backs_up_slowly f/big.log
     head -c 3M /dev/urandom >f/image
     while head -c 8 /dev/urandom | dd of=f/image conv=notrunc status=none; do sleep 0.02; done &
-    ends 3 potluck backup f --limit-upload 2MB
+    ends 3 backs_up_slowly f/image
     says 'image: changed while it was read'
     ends 0 potluck restore --target out
     says 'last quiet version is kept too: restore it from'
