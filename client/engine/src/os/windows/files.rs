@@ -60,7 +60,7 @@ pub(crate) fn open_direct(_: &Path) -> Option<File> {
 
 /// NTFS cannot share blocks between files.
 pub(crate) fn clone(_: &Path, _: &Path) -> io::Result<File> {
-    Err(io::ErrorKind::Unsupported.into())
+    Err(ErrorKind::Unsupported.into())
 }
 
 /// Only mounts ask.
