@@ -37,7 +37,8 @@ case_a_link_out_of_the_folders_is_a_gap_until_it_is_accepted() {
     answers Yes
 }
 
-case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
+# Two backups with a gap. Only the first has a large file, so a prune without it must move the second.
+vault_with_a_gap_and_waste() {
     vault
     echo cat >cat.jpg
     ln -s ../cat.jpg f/cat
@@ -45,6 +46,10 @@ case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
     potluck backup f
     rm f/large
     potluck backup f
+}
+
+case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
+    vault_with_a_gap_and_waste
     potluck tag latest --add kept
     potluck forget --keep-last 1 --prune
     potluck forget latest
@@ -59,13 +64,7 @@ case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
 
 case_the_record_outlasts_a_prune_by_the_last_release() {
     [ -n "${RELEASED_0_3:-}" ] || skip "needs RELEASED_0_3, the path of version 0.3.0"
-    vault
-    echo cat >cat.jpg
-    ln -s ../cat.jpg f/cat
-    head -c 3M /dev/urandom >f/large
-    potluck backup f
-    rm f/large
-    potluck backup f
+    vault_with_a_gap_and_waste
     "$RELEASED_0_3" forget --keep-last 1 --prune
     "$RELEASED_0_3" check --read-data
     "$RELEASED_0_3" restore latest --target out
