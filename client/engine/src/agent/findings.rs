@@ -72,8 +72,8 @@ impl Findings {
         self.set_event(Cause::Shrunk, found_ms, text);
         let text = chores.crowded_ms.map(|_| {
             format!(
-                "Room runs short. From {WARNING_DAYS} days after the first notice of this, the last versions of deleted \
-                 files go early, the oldest first. Put back what you still need. {MORE_ROOM}"
+                "Room runs short, so Potluck will drop deleted files early, the oldest first. It begins {WARNING_DAYS} \
+                 days after the first such notice. Put back what you still need. {MORE_ROOM}"
             )
         });
         self.set_event(Cause::Thinning, chores.crowded_ms, text);

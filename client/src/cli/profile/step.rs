@@ -42,7 +42,7 @@ fn cause(error: &anyhow::Error) -> &'static str {
         }
         (.., ExitCode::Keys) => "The backup has failed: this computer's key was not accepted.",
         (.., ExitCode::Damaged) => "The backup has failed: the vault is damaged, or older than it was.",
-        (.., ExitCode::Usage) => "The backup has failed: its profile, nightly.toml, has a slip.",
+        (.., ExitCode::Usage) => "The backup has failed: its profile, nightly.toml, has an error.",
         _ if disk.is_some_and(|it| it.kind() == std::io::ErrorKind::StorageFull) => {
             "The backup has failed: this computer's disk is full."
         }
