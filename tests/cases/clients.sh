@@ -60,7 +60,14 @@ case_restic() {
         restic check --read-data
         restic restore latest --target back
     }
-    refused() { ends 1 store; }
+    # restic 0.18.1 hangs about once in fifty refusals, as it queues a pack for an uploader that has given up.
+    refused() {
+        (exec restic --no-cache -r "$(repository)" backup f) >"$here.said" 2>&1 &
+        local refused=$!
+        eventually says 507 || { cat "$here.said"; false; }
+        kill -9 $refused || true
+        wait $refused || true
+    }
     round_trips
 }
 

@@ -29,7 +29,8 @@ crash() {
 }
 
 curl() { command curl --silent --show-error --path-as-is --user "$id:$secret" ${trusted:+--cacert "$trusted"} "$@"; }
-restic() { command restic --no-cache -r "rest:${rest/\/\////$id:$secret@}/repo" ${trusted:+--cacert "$trusted"} "$@"; }
+repository() { echo "rest:${rest/\/\////$id:$secret@}/repo"; }
+restic() { command restic --no-cache -r "$(repository)" ${trusted:+--cacert "$trusted"} "$@"; }
 rclone() { RCLONE_WEBDAV_PASS=$(command rclone obscure "$secret") command rclone ${trusted:+--ca-cert "$trusted"} "$@"; }
 aws() { command aws ${trusted:+--ca-bundle "$trusted"} "$@"; }
 s3cmd() {
