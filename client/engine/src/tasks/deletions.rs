@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::charter::DEFAULT_DELAY;
 use serde::Serialize;
 
-use crate::session::{Choices, ListedSnapshot, Moment, Past, Session, SessionError, State};
+use crate::session::{Choices, Moment, Past, Session, SessionError, State};
+use crate::vault::snapshot::Identity;
 use crate::{dates, human};
 
 /// Commits that are compared: the last of each day, and so many of the newest and of the longest lasting.
@@ -35,6 +36,19 @@ pub struct LargeDeletion {
     pub(super) is_ruin: bool,
 }
 
+/// A state, with its complete snapshots.
+#[derive(Clone)]
+struct Sample {
+    state: State,
+    complete: BTreeSet<Identity>,
+}
+
+impl Sample {
+    async fn of(session: &Session, state: State) -> Result<Self, SessionError> {
+        Ok(Self { complete: session.complete_snapshots(&state).await?, state })
+    }
+}
+
 impl LargeDeletion {
     /// Those within the vault's delay, or within 30 days, that have not been undone. The earliest comes first.
     pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
@@ -43,16 +57,22 @@ impl LargeDeletion {
         // Under a delay, only the words sweep anything so soon.
         let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
-        let loads = Vec::from_iter(samples(&all).into_iter().map(|time_ms| past.at(time_ms)));
+        let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));
         let mut states = Vec::from_iter(futures_util::future::join_all(loads).await.into_iter().flatten());
         let mut last = now.clone();
         last.committed_ms = all.last().map_or(0, |moment| moment.time_ms);
         states.push(last);
+        let mut samples = Vec::new();
+        for state in states {
+            samples.push(Sample::of(session, state).await?);
+        }
+        let (first, now) = (&samples[0], &samples[samples.len() - 1]);
         let mut found = BTreeMap::new();
-        for (at, before) in states.iter().enumerate() {
+        for (at, before) in samples.iter().enumerate() {
             // Retention forgets a few snapshots each day, so only one step's or one day's loss counts.
-            let day = states[at..].iter().rfind(|it| it.committed_ms <= before.committed_ms.saturating_add(DAY_MS));
-            for after in states.get(at + 1).into_iter().chain(day) {
+            let end_ms = before.state.committed_ms.saturating_add(DAY_MS);
+            let day = samples[at..].iter().skip(2).rfind(|it| it.state.committed_ms <= end_ms);
+            for after in samples.get(at + 1).into_iter().chain(day) {
                 let step = Self::between(session, before, after).await?;
                 if step.is_large && Self::between(session, before, now).await?.is_large {
                     let loss = Self::between(session, &last_whole(session, past, before.clone()).await?, now).await?;
@@ -61,8 +81,8 @@ impl LargeDeletion {
             }
         }
         // Files may also have been rewritten slowly.
-        let slow = Self::between(session, &states[0], now).await?;
-        if found.is_empty() && slow.files >= FEW && 2 * slow.files >= states[0].files.min(2 * MANY as u64) {
+        let slow = Self::between(session, first, now).await?;
+        if found.is_empty() && slow.files >= FEW && 2 * slow.files >= first.state.files.min(2 * MANY as u64) {
             return Ok(vec![Self { is_ruin: false, ..slow }]);
         }
         // A later loss that is no larger is the rest of an earlier one, unless it is of another kind.
@@ -75,10 +95,9 @@ impl LargeDeletion {
         Ok(found)
     }
 
-    async fn between(session: &Session, before: &State, after: &State) -> Result<Self, SessionError> {
-        let (old, new) = (complete(session, before).await?, complete(session, after).await?);
-        let new = BTreeSet::from_iter(new.iter().map(ListedSnapshot::identity));
-        let snapshots = old.iter().filter(|kept| !new.contains(&kept.identity())).count() as u64;
+    async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
+        let ((before, old), (after, new)) = ((&before.state, &before.complete), (&after.state, &after.complete));
+        let snapshots = old.difference(new).count() as u64;
         let (files, rewritten) = lost_files(session, before, after).await?;
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
         let are_many = |files| files >= FEW && 4 * files >= before.files.min(2 * MANY as u64);
@@ -108,7 +127,7 @@ impl LargeDeletion {
     }
 }
 
-fn samples(all: &[&Moment]) -> BTreeSet<u64> {
+fn sampled_times(all: &[&Moment]) -> BTreeSet<u64> {
     let mut steps = Vec::from_iter(all.windows(2).map(|two| (two[0].time_ms, two[1].time_ms)));
     let mut times = BTreeSet::from_iter(steps.iter().rev().take(SAMPLES).chain(steps.first()).map(|step| step.0));
     times.extend(steps.iter().filter(|(came, went)| came / DAY_MS != went / DAY_MS).map(|step| step.0));
@@ -118,22 +137,19 @@ fn samples(all: &[&Moment]) -> BTreeSet<u64> {
 }
 
 /// Goes on from a sample to the last state that has lost nothing of it.
-async fn last_whole(session: &Session, past: &Past, mut whole: State) -> Result<State, SessionError> {
-    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= whole.committed_ms)..];
+async fn last_whole(session: &Session, past: &Past, mut whole: Sample) -> Result<Sample, SessionError> {
+    let mut later = &past.moments()[past.moments().partition_point(|it| it.time_ms <= whole.state.committed_ms)..];
     while let (first, [middle, rest @ ..]) = later.split_at(later.len() / 2) {
         later = first;
         if let Ok(state) = past.at(middle.time_ms).await
+            && let sample = Sample::of(session, state).await?
             && let LargeDeletion { snapshots: 0, files: 0, .. } =
-                LargeDeletion::between(session, &whole, &state).await?
+                LargeDeletion::between(session, &whole, &sample).await?
         {
-            (whole, later) = (state, rest);
+            (whole, later) = (sample, rest);
         }
     }
     Ok(whole)
-}
-
-async fn complete(session: &Session, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-    Ok(session.snapshots_that_are_listed(state).await?.0.into_iter().filter(|kept| kept.snapshot.complete).collect())
 }
 
 /// The lost files, and the rewritten among them. One that has only moved is not lost. An unreadable part is rewritten.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
-use potluck_proto::id::DeviceId;
+use potluck_proto::id::{ChunkId, DeviceId};
 use potluck_proto::text::clip;
 
 use super::commit::HOST_LIMIT;
@@ -64,6 +64,9 @@ pub struct Snapshot {
 
 /// The only path of a snapshot of the vault's present files.
 pub const PRESENT_FILES: &str = "(present files)";
+
+/// A snapshot stays the same one when its tags change.
+pub(crate) type Identity = (u64, String, Option<ChunkId>);
 
 impl Snapshot {
     /// Whether it holds the vault's present files, and not a machine's.
@@ -158,6 +161,15 @@ impl Snapshot {
         Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
     }
 
+    pub(crate) fn identity(&self) -> Identity {
+        (self.time_ms, clip(&self.host, HOST_LIMIT).into(), self.files.as_ref().map(|root| root.id))
+    }
+
+    /// A host's name may change from day to day, so it counts only where the user has chosen it.
+    pub(crate) fn is_of_same_machine(&self, other: &Self) -> bool {
+        self.device == other.device && (self.device.is_some() || self.host == other.host)
+    }
+
     /// Whether it is dated in the future. Then a clock was wrong, and it does not count as newer than others.
     #[must_use]
     pub fn is_ahead(&self, now_ms: u64) -> bool {
@@ -197,7 +209,7 @@ fn is_ahead(time_ms: u64, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use potluck_proto::id::{ChunkId, Digest, StripeId};
+    use potluck_proto::id::{Digest, StripeId};
 
     use super::*;
     use crate::vault::keys::VaultSecret;

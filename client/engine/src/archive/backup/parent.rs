@@ -21,19 +21,14 @@ pub(super) fn is_within(inner: &Bytes, outer: &Bytes) -> bool {
     Path::new(&OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer))
 }
 
-/// A host's name may change from day to day, so it counts only where the user has chosen it.
-fn is_of_same_machine(other: &Snapshot, header: &Snapshot) -> bool {
-    other.device == header.device && (header.device.is_some() || other.host == header.host)
-}
-
 pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
-    is_of_same_machine(other, header) && other.paths == header.paths
+    other.is_of_same_machine(header) && other.paths == header.paths
 }
 
 /// The last snapshot of the same paths on the same machine, by a device that is trusted. The first backup of a longer
 /// list builds on the largest of the shorter lists.
 pub(super) fn find_parent(session: &Session, kept: &[ListedSnapshot], header: &Snapshot) -> Option<ListedSnapshot> {
-    let own = || kept.iter().filter(|kept| session.trusts(kept) && is_of_same_machine(&kept.snapshot, header));
+    let own = || kept.iter().filter(|kept| session.trusts(kept) && kept.snapshot.is_of_same_machine(header));
     let alike = own().filter(|kept| kept.snapshot.paths == header.paths);
     alike.max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
         let is_kept = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));

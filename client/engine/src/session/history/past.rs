@@ -128,7 +128,7 @@ impl Past {
         for state in self.states(self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect()).await
         {
             if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
-                let (then, _) = self.session.snapshots_that_are_listed(&state).await.unwrap_or_default();
+                let then = self.session.snapshots_beside(&state, &known).await.unwrap_or_default();
                 forgotten
                     .extend(then.into_iter().filter(|kept| kept.snapshot.complete && known.insert(kept.identity())));
             }

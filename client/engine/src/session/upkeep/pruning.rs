@@ -226,7 +226,8 @@ impl Session {
         while let Some(commit) = commits.pop_front() {
             let tree = commit.snapshots.as_ref().map(|root| root.id);
             if trees.insert(tree)
-                && let Ok(then) = self.snapshots(&State { snapshots: commit.snapshots, ..state.clone() }).await
+                && let Ok(then) =
+                    self.snapshots_beside(&State { snapshots: commit.snapshots, ..state.clone() }, &known).await
             {
                 forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
             }

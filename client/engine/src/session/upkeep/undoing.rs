@@ -9,7 +9,6 @@ mod remains;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use potluck_proto::id::ChunkId;
 use serde::Serialize;
 
 use self::remains::Remains;
@@ -20,6 +19,7 @@ use crate::session::{
 };
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::marked_name;
+use crate::vault::snapshot::Identity;
 use crate::vault::tree::Difference;
 
 /// Most names tried for a file that must stand aside.
@@ -61,13 +61,9 @@ pub struct Undone {
     pub unreadable: u64,
 }
 
-/// A snapshot stays the same one when its tags change.
-pub(crate) type Identity = (u64, String, Option<ChunkId>);
-
 impl ListedSnapshot {
     pub(crate) fn identity(&self) -> Identity {
-        let files = self.snapshot.files.as_ref().map(|root| root.id);
-        (self.snapshot.time_ms, self.snapshot.clone().clipped().host, files)
+        self.snapshot.identity()
     }
 }
 

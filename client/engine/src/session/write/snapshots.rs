@@ -2,6 +2,7 @@
 //!
 //! A new snapshot starts as a draft of the previous one's tree, so unchanged files are not read or stored again.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use crate::vault::attributes::Attributes;
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::Gaps;
-use crate::vault::snapshot::Snapshot;
+use crate::vault::snapshot::{Identity, Snapshot};
 use crate::vault::tree::{self, Change, Root};
 use crate::vault::{VaultError, seal, unwritable};
 
@@ -89,6 +90,10 @@ pub(in crate::session) async fn snapshots_that_are_listed(
     session.list_snapshots(state, true).await
 }
 
+fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
+    (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()
+}
+
 pub(in crate::session) fn trusts(session: &Session, kept: &ListedSnapshot) -> bool {
     kept.by == session.is_guest().then(|| session.device())
 }
@@ -117,20 +122,34 @@ impl Session {
     }
 
     async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
-        let read = |key: &Bytes, entry: &Entry| {
-            let snapshot = (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()?;
-            Ok(snapshot.map(|snapshot| ListedSnapshot {
-                id: snapshot.id(&self.inner.keys),
-                by: guest_of(key),
-                key: key.clone(),
-                snapshot,
-            }))
-        };
+        let read = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.listed(key, snapshot)));
         let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.now_ms();
         kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
         Ok((kept, unlisted))
+    }
+
+    fn listed(&self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
+        ListedSnapshot { id: snapshot.id(&self.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
+    }
+
+    /// The complete snapshots that can be read. A search through the history lists many states, and needs no ids.
+    pub(crate) async fn complete_snapshots(&self, state: &State) -> Result<BTreeSet<Identity>, SessionError> {
+        let read = |_: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.filter(|it| it.complete).map(|it| it.identity()));
+        Ok(self.list_records(state, "", true, read).await?.0.into_iter().collect())
+    }
+
+    /// The snapshots that can be read, without the `known` ones.
+    pub(in crate::session) async fn snapshots_beside(
+        &self,
+        state: &State,
+        known: &BTreeSet<Identity>,
+    ) -> Result<Vec<ListedSnapshot>, SessionError> {
+        let read = |key: &Bytes, entry: &Entry| {
+            Ok(snapshot_in(entry)?.filter(|it| !known.contains(&it.identity())).map(|it| self.listed(key, it)))
+        };
+        Ok(self.list_records(state, "", true, read).await?.0)
     }
 
     /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
