@@ -25,7 +25,7 @@ fn told(ListedSnapshot { id, snapshot, .. }: &ListedSnapshot, now_ms: u64) -> St
     let flaw = match snapshot.left_out {
         _ if !snapshot.complete => ", incomplete".into(),
         0 => String::new(),
-        files => format!(", {} left out", human::count(files, "file")),
+        paths => format!(", {} left out", human::count(paths, "path")),
     };
     let size = human::size(snapshot.size());
     format!("{} by {:?}: {}, {size}{flaw}", when(snapshot.time_ms, now_ms), snapshot.host, short(id))
