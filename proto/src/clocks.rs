@@ -1,7 +1,6 @@
 //! Checks a clock against the clocks of other nodes.
 //!
-//! Clocks matter only for display and for the expiry of invites and certificates. No decision about data depends on
-//! them, so a warning about a wrong clock is enough.
+//! A node's clock dates its history, and ends invites and certificates. A device's clock dates its snapshots.
 
 use std::time::Duration;
 

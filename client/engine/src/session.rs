@@ -7,6 +7,7 @@
 //! Five folders tell the story: `local` is the device's disk, `history` finds the newest state, `read` and `write` work
 //! on files, and `upkeep` on the whole vault.
 
+mod clock;
 mod environment;
 pub mod error;
 pub(crate) mod history;
@@ -38,6 +39,7 @@ pub use self::local::home;
 #[doc(hidden)]
 pub use crate::released::session::*;
 
+pub(crate) use self::clock::OwnClock;
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
@@ -80,7 +82,7 @@ use self::environment::host_name;
 use self::outage::Outage;
 use self::read::fetch::Fetcher;
 use self::read::reader::finding::Found;
-use crate::cluster::{Cluster, WallClock};
+use crate::cluster::Cluster;
 use crate::vault::entry::Entry;
 use crate::vault::keyfile::{Access, DeviceSecrets, Protection};
 use crate::vault::keys::{VaultKeys, VaultSecret};
@@ -94,7 +96,7 @@ const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
 struct Inner {
     folder: VaultFolder,
     executor: Executor,
-    clock: WallClock,
+    clock: Arc<clock::Clock>,
     endpoint: Endpoint,
     cluster: Cluster,
     secrets: DeviceSecrets,
@@ -183,10 +185,11 @@ impl Session {
         &self.inner.host
     }
 
-    /// The time of day, milliseconds since 1970, by this machine's clock.
+    /// The time of day, milliseconds since 1970, by this machine's clock. If most nodes say that this is off by more
+    /// than a day, it is their time.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        (self.inner.clock)()
+        self.inner.clock.now_ms()
     }
 
     /// The scheme for new stripes: the chosen one, or the one that the planner finds for the machines.
@@ -661,14 +664,6 @@ impl Session {
     #[must_use]
     pub fn guard(&self) -> Guard {
         upkeep::charter::guard(self)
-    }
-
-    /// By how many milliseconds this machine's clock is ahead of the nodes' clocks, if it is wrong by more than a day.
-    pub(crate) async fn clock_error_ms(&self) -> Option<i64> {
-        if self.cluster().clock_ahead_ms(self.now_ms()).is_none() {
-            self.cluster().try_refresh().await;
-        }
-        self.cluster().clock_ahead_ms(self.now_ms()).filter(|ms| ms.unsigned_abs() > 86_400_000)
     }
 
     /// Runs work that blocks its thread.

@@ -124,10 +124,10 @@ impl<'a> Context<'a> {
 
     /// Warns if this machine's clock disagrees with the nodes' clocks.
     pub(super) fn tell_of_clock(&self, session: &Session) {
-        if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms(session.now_ms())) {
+        if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms((self.environment.clock)())) {
             self.screen.warn(format!(
                 "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \
-                 expiring device tokens get wrong times"
+                 expiring device tokens may get wrong times"
             ));
         }
     }

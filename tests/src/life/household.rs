@@ -81,10 +81,9 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             writers.abort();
             writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
             judge.hear(day, &folder, desk.processes.ahead_ms != 0, notices);
-            let now_ms = desk.processes.clock(&desk.cluster)();
             desk.processes.ahead_ms = 0;
             if Journal::read(&desk.vault).runs.last().map(|run| run.begun_ms) != runs {
-                judge.after_backup(&mut desk, &folder, before, now_ms).await?;
+                judge.after_backup(&mut desk, &folder, before).await?;
             }
             judge.look_for_vanished(&mut desk, &mut rng).await?;
         }

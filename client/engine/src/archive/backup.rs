@@ -33,7 +33,7 @@ use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
 use crate::os::process::Wakefulness;
 use crate::session::{
-    Committed, Draft, ListedSnapshot, OUTAGE, Progress, Session, SessionError, State, Writer, is_loss,
+    Committed, Draft, ListedSnapshot, OUTAGE, OwnClock, Progress, Session, SessionError, State, Writer, is_loss,
 };
 use crate::vault::gaps::Gaps;
 use crate::vault::seal::ZSTD_LEVEL;
@@ -196,11 +196,10 @@ impl<'a> Backup<'a> {
         reporter.report(Event::Phase(Phase::Transferring));
         let kept = readable_snapshots(session, writer.base(), reporter).await?;
         if self.options.time_ms.is_none() {
-            header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
-            // Retention must not take the backup of a machine with a flat clock battery for an old one.
-            if let Some(ahead_ms @ ..0) = session.clock_error_ms().await {
-                header.after_ms = header.time_ms.saturating_add(ahead_ms.unsigned_abs());
+            if let OwnClock::Wrong(_) = session.check_clock().await {
+                header.time_ms = session.now_ms().saturating_sub(started.begun.elapsed().as_millis() as u64);
             }
+            header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
         }
         let mut parent = find_parent(session, &kept, &header);
         if let (true, Some(last)) = (self.options.reread, &parent)

@@ -1,8 +1,10 @@
-//! Collects nodes' times from member exchanges, so that users can be warned about a wrong local clock.
+//! Collects nodes' times from member exchanges, so that a wrong local clock is noticed.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::clocks::{ahead_of, judge};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
@@ -23,9 +25,12 @@ impl Clocks {
         }
     }
 
+    fn offsets(&self, now_ms: u64) -> Vec<i64> {
+        self.0.lock().values().map(|(time_ms, at)| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
+    }
+
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
-        let heard = self.0.lock();
-        judge(heard.values().map(|(time_ms, at)| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect())
+        judge(self.offsets(now_ms))
     }
 }
 
@@ -35,6 +40,19 @@ impl Cluster {
     #[must_use]
     pub fn clock_ahead_ms(&self, now_ms: u64) -> Option<i64> {
         self.members().clocks.ahead_ms(now_ms)
+    }
+
+    /// How many milliseconds `now_ms` is ahead of each clock that was heard.
+    pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
+        self.members().clocks.offsets(now_ms)
+    }
+
+    /// Hears so many clocks anew, or as many as answer. What was heard before this machine slept is out of date.
+    pub(crate) async fn hear_clocks(&self, count: usize) {
+        self.members().clocks.0.lock().clear();
+        let up = self.members().view().up.into_iter().take(2 * count);
+        let asked = FuturesUnordered::from_iter(up.map(|node| self.exchange(node)));
+        asked.filter(|answer| ready(answer.is_ok())).take(count).count().await;
     }
 }
 

@@ -242,6 +242,7 @@ pub(super) async fn open_anyway(
         return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
     }
     session.keep_members();
+    session.check_clock_if_doubted().await;
     Ok((session, None))
 }
 
@@ -602,7 +603,7 @@ pub(super) fn assemble(
         locked: Default::default(),
         folder,
         executor: env.executor.clone(),
-        clock: env.clock.clone(),
+        clock: Arc::new(super::clock::Clock::new(env.clock.clone())),
         endpoint,
         cluster,
         secrets,

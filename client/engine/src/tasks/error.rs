@@ -97,6 +97,9 @@ pub enum TaskError {
     /// The vault was not read within this time.
     #[error("the vault was not read within {}", human::span(*.0))]
     Late(Duration),
+    /// Nobody can tell which clock is right.
+    #[error("this computer's clock and another machine's differ by more than a day")]
+    ClockInDoubt,
     /// The attributes of this path are malformed.
     #[error("{}: {}", human::name(.0), .1)]
     Attributes(Bytes, String),
@@ -136,6 +139,7 @@ impl TaskError {
             | Self::PartlyListed
             | Self::TooFullToPrune
             | Self::RollbackUnknown(_)
+            | Self::ClockInDoubt
             | Self::Late(_) => ExitCode::Unavailable,
         }
     }

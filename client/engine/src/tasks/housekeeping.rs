@@ -17,7 +17,7 @@ use super::prune::{Prune, PruneOptions};
 use super::{Observer, TaskError, check};
 use crate::exit::ExitCode;
 use crate::human;
-use crate::session::{Choices, Draft, ListedSnapshot, Portion, Progress, Quota, Session, State, Writer};
+use crate::session::{Choices, Draft, ListedSnapshot, OwnClock, Portion, Progress, Quota, Session, State, Writer};
 use crate::vault::gaps::is_within;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
 
@@ -226,6 +226,15 @@ impl Housekeeping<'_> {
 
     /// The same after any backup. Unless that `is_good`, the old snapshots may be the only copy, and all stay.
     pub async fn run_after(&self, is_good: bool, chores: &mut Chores) -> Vec<String> {
+        let clock = self.session.check_clock().await;
+        chores.true_ms = match clock {
+            OwnClock::Wrong(ahead_ms) => Some(self.begun_ms.saturating_add_signed(ahead_ms.saturating_neg())),
+            OwnClock::Right | OwnClock::InDoubt => None,
+        };
+        Self { begun_ms: chores.true_ms.unwrap_or(self.begun_ms), ..*self }.run_by(clock, is_good, chores).await
+    }
+
+    async fn run_by(&self, clock: OwnClock, is_good: bool, chores: &mut Chores) -> Vec<String> {
         chores.begin(self.begun_ms);
         let mut results = vec![("The backup was not compared with the last", Box::pin(self.compare(chores)).await)];
         if self.is_due(chores.sampled_ms, WEEKLY_MS) && self.is_due(chores.tried_ms, DAILY_MS) {
@@ -236,7 +245,11 @@ impl Housekeeping<'_> {
         if let Some(keep) = self.keep.filter(|_| self.session.may_remove().is_ok() && chores.damaged.is_none()) {
             let is_crowded = Box::pin(self.is_crowded(chores)).await;
             if is_good && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
-                results.push(("Nothing was thinned out", Box::pin(self.thin(keep, chores, is_crowded)).await));
+                let thinned = match clock {
+                    OwnClock::Right => Box::pin(self.thin(keep, chores, is_crowded)).await,
+                    _ => Err(TaskError::ClockInDoubt),
+                };
+                results.push(("Nothing was thinned out", thinned));
             }
             results.push(("No space was freed", Box::pin(self.prune(chores, is_crowded)).await));
         }
@@ -253,10 +266,7 @@ impl Housekeeping<'_> {
     }
 
     async fn compare(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
-        let (session, state) = (self.session, self.session.state().await?);
-        let error_ms = session.clock_error_ms().await;
-        let now_ms = self.begun_ms.saturating_add_signed(error_ms.unwrap_or(0).saturating_neg());
-        chores.true_ms = error_ms.map(|_| now_ms);
+        let (session, state, now_ms) = (self.session, self.session.state().await?, self.begun_ms);
         chores.shrunk.retain(|it| now_ms < it.found_ms.saturating_add(VANISHED_MS));
         let all = session.snapshots(&state).await?;
         let Some(last) = all.iter().rfind(|kept| self.made.contains(&kept.id) && kept.snapshot.complete) else {
@@ -265,10 +275,7 @@ impl Housekeeping<'_> {
         session.exchange_last_backups(Some(now_ms)).await;
         let is_like = |kept: &&ListedSnapshot| {
             let (own, other) = (&last.snapshot, &kept.snapshot);
-            other.complete
-                && kept.by == last.by
-                && other.device == own.device
-                && (own.device.is_some() || other.host == own.host)
+            other.complete && kept.by == last.by && other.is_of_same_machine(own)
         };
         // One that a fast clock has dated is not the newest.
         let is_in_order = |kept: &&ListedSnapshot| self.made.contains(&kept.id) || !kept.snapshot.is_ahead(now_ms);
@@ -290,8 +297,7 @@ impl Housekeeping<'_> {
             }
         }
         chores.shrunk.drain(..chores.shrunk.len().saturating_sub(LOSSES));
-        chores.compared_ms =
-            last.snapshot.made_ms(now_ms).min(now_ms.saturating_add(session.now_ms().saturating_sub(self.begun_ms)));
+        chores.compared_ms = last.snapshot.made_ms(now_ms).min(session.now_ms());
         Ok((lost > 0).then(|| format!("Since the backup before, {} deleted or rewritten.", were(lost))))
     }
 

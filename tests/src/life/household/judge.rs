@@ -93,31 +93,15 @@ impl Judge {
     }
 
     /// Restores the newest snapshot, and compares it with the files as they were `before` the backup.
-    /// `now_ms` is the time by the member's clock.
     pub(super) async fn after_backup(
         &mut self,
         desk: &mut Desk,
         folder: &Folder,
         before: Expected,
-        now_ms: u64,
     ) -> anyhow::Result<()> {
         let (target, status) = (desk.top.join("restored"), desk.attempt(&["status"]).await?);
         let (answer, mut lacking) = (field(&status, "safety"), Vec::new());
-        // "latest" passes over a snapshot from a clock that was ahead, and `restore` says so.
-        let off = |snapshot: &Value| snapshot["time_ms"].as_u64().map(|ms| ms.abs_diff(now_ms));
-        let newest = match self.wrong_clock_on == Some(self.day) {
-            true => {
-                objects(&desk.run(&["snapshots"]).await?).into_iter().min_by_key(off).map(|mut last| last["id"].take())
-            }
-            false => None,
-        };
-        desk.attempt(&[
-            "restore",
-            newest.as_ref().and_then(Value::as_str).unwrap_or("latest"),
-            "--target",
-            &text(&target),
-        ])
-        .await?;
+        desk.attempt(&["restore", "latest", "--target", &text(&target)]).await?;
         let mut stored = BTreeMap::new();
         for (path, version) in &before.files {
             let bytes = read_restored(&target, path).unwrap_or_default();

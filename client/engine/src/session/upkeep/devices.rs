@@ -239,13 +239,8 @@ impl Session {
         let secret = self.secret()?;
         let refused = |why| SessionError::DeviceName { name: name.into(), why };
         let device = secret.device(name);
-        let cert = DeviceCert::issue(
-            &secret.signing(),
-            DeviceId::from(device.public()),
-            rights,
-            (self.inner.clock)(),
-            expires_ms,
-        );
+        let cert =
+            DeviceCert::issue(&secret.signing(), DeviceId::from(device.public()), rights, self.now_ms(), expires_ms);
         if self.inner.cluster.members().view().table.revoked(&cert) {
             return Err(refused("a device with this name was revoked permanently"));
         }

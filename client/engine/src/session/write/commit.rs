@@ -260,7 +260,7 @@ impl Writer {
         let counter = self.next_counter()?;
         let mut vector = self.joined.vector.clone();
         vector.set(counter.number, counter.counter);
-        let now = (inner.clock)();
+        let now = inner.clock.now_ms();
         let parents = self.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
         let commit = Commit {
             files: self.joined.files.clone(),

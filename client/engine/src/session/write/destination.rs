@@ -6,7 +6,8 @@ use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::Executor;
 
-use crate::cluster::{Cluster, Placed, PutError, WallClock};
+use crate::cluster::{Cluster, Placed, PutError};
+use crate::session::clock::Clock;
 use crate::session::keyring::Keyring;
 use crate::session::outage::{Outage, Until};
 use crate::session::read::fetch::Fetcher;
@@ -19,7 +20,7 @@ pub(super) struct Destination {
     /// Reads what is stored there already.
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) executor: Executor,
-    pub(super) clock: WallClock,
+    pub(super) clock: Arc<Clock>,
     outage: Arc<Outage>,
     keyring: Arc<Keyring>,
 }

@@ -604,7 +604,7 @@ impl Upload {
         }
         // Very long contents would take too much memory with the spine's parity.
         let scheme = if data.len() <= self.spine.full { self.spine.scheme } else { self.data.scheme };
-        let (writer, now) = (self.writer.clone(), (self.destination.clock)());
+        let (writer, now) = (self.writer.clone(), self.destination.clock.now_ms());
         let sweep = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
@@ -651,7 +651,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     board: &Board,
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
-    let (now, sweep) = ((destination.clock)(), writer.born);
+    let (now, sweep) = (destination.clock.now_ms(), writer.born);
     let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     board.change(|fates| {

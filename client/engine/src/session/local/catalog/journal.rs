@@ -47,7 +47,8 @@ fn remove(connection: &Connection, job: i64) -> rusqlite::Result<()> {
 impl Session {
     /// The journal of the job that these words describe, with the notes of its interrupted runs.
     pub(crate) fn journal(&self, job: &[&[u8]]) -> Journal {
-        Journal::open(self.inner.fetcher.catalog().clone(), self.inner.clock.clone(), job)
+        let clock = self.inner.clock.clone();
+        Journal::open(self.inner.fetcher.catalog().clone(), Arc::new(move || clock.now_ms()), job)
     }
 }
 

@@ -1,0 +1,100 @@
+//! A session's time. It is this machine's, unless most nodes say that this is off by more than a day.
+//!
+//! A snapshot with such a date would pass for the newest when its day came, or for the oldest at once.
+
+use std::sync::OnceLock;
+
+use potluck_proto::clocks::judge;
+use tokio::time::Instant;
+
+use super::Session;
+use crate::cluster::WallClock;
+
+/// How many nodes' clocks decide. One of them may be this machine's own.
+const JUDGES: usize = 3;
+
+fn is_far(ahead_ms: &i64) -> bool {
+    ahead_ms.unsigned_abs() > 86_400_000
+}
+
+pub(super) struct Clock {
+    own: WallClock,
+    /// The nodes' time, and when they told it. No offset is kept, as the own clock may be set right at any moment.
+    told: OnceLock<(u64, Instant)>,
+}
+
+impl Clock {
+    pub(super) fn new(own: WallClock) -> Self {
+        Self { own, told: OnceLock::new() }
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.told.get().map_or_else(&*self.own, |(ms, at)| ms.saturating_add(at.elapsed().as_millis() as u64))
+    }
+}
+
+/// What the nodes say of this machine's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OwnClock {
+    /// Most agree with it.
+    Right,
+    /// Half of them disagree, or the only one that answers. Either side may be wrong.
+    InDoubt,
+    /// It is so many milliseconds ahead, or behind if negative. The session goes by the nodes' time.
+    Wrong(i64),
+}
+
+impl OwnClock {
+    fn by(ahead_ms: Vec<i64>) -> Self {
+        let (far, all) = (ahead_ms.iter().filter(|ms| is_far(ms)).count(), ahead_ms.len());
+        match judge(ahead_ms).filter(is_far) {
+            Some(ahead_ms) => Self::Wrong(ahead_ms),
+            None if far > 0 && 2 * far >= all => Self::InDoubt,
+            None => Self::Right,
+        }
+    }
+}
+
+impl Session {
+    fn offsets(&self) -> Vec<i64> {
+        self.cluster().clock_offsets((self.inner.clock.own)())
+    }
+
+    /// Asks more nodes if one of those that have answered so far disagrees.
+    pub(super) async fn check_clock_if_doubted(&self) {
+        if self.offsets().iter().any(is_far) {
+            self.check_clock().await;
+        }
+    }
+
+    /// Call this before anything is dated or deleted by its age.
+    pub(crate) async fn check_clock(&self) -> OwnClock {
+        let (heard, up) = (self.offsets(), self.cluster().members().view().up.len());
+        if heard.len() < JUDGES.min(up) || heard.iter().any(is_far) {
+            Box::pin(self.cluster().hear_clocks(JUDGES)).await;
+        }
+        let (found, Clock { own, told }) = (OwnClock::by(self.offsets()), &*self.inner.clock);
+        if let OwnClock::Wrong(ahead_ms) = found {
+            told.get_or_init(|| (own().saturating_add_signed(ahead_ms.saturating_neg()), Instant::now()));
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_own_node_shares_a_wrong_clock_and_cannot_clear_it() {
+        const FAR: i64 = 2 * 86_400_000;
+        assert_eq!(OwnClock::by(vec![0, FAR, FAR]), OwnClock::Wrong(FAR));
+        assert_eq!(OwnClock::by(vec![-FAR, -FAR]), OwnClock::Wrong(-FAR));
+        for heard in [vec![0, FAR], vec![FAR], vec![-FAR, 0, FAR]] {
+            assert_eq!(OwnClock::by(heard), OwnClock::InDoubt);
+        }
+        for heard in [vec![0, 9, FAR], vec![0], vec![]] {
+            assert_eq!(OwnClock::by(heard), OwnClock::Right);
+        }
+    }
+}
