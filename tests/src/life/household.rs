@@ -48,7 +48,8 @@ pub fn live(seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household
 async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
     let (mut desk, mut rng) = (Desk::set_up(network, seed, MACHINES, "30d").await?, StdRng::seed_from_u64(seed));
     desk.run(&["vault", "scheme", "1+1"]).await?;
-    desk.cluster.set_quota(desk.vault.profile()?.vault, 2 * ROOM).await?;
+    let vault = desk.vault.profile()?.vault;
+    desk.cluster.set_quota(vault, 2 * ROOM).await?;
     let (mut folder, mut judge) = (Folder::fill(&desk.top, rng.random())?, Judge::default());
     let mut off_until = 0;
     for day in 0..days {
@@ -80,7 +81,9 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             let notices = desk.wake().await?;
             writers.abort();
             writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
-            judge.hear(day, &folder, desk.processes.ahead_ms != 0, notices);
+            let room =
+                ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
+            judge.hear(day, &folder, (room, desk.processes.ahead_ms != 0), notices);
             desk.processes.ahead_ms = 0;
             if Journal::read(&desk.vault).runs.last().map(|run| run.begun_ms) != runs {
                 judge.after_backup(&mut desk, &folder, before).await?;

@@ -13,17 +13,20 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use serde_json::Value;
 
-use super::Household;
 use super::databases::is_sound;
 use super::folder::{Expected, Folder, Trouble, Version};
+use super::{Household, ROOM};
 use crate::life::desk::Desk;
 use crate::life::members::text;
 use crate::life::processes::{field, objects};
 
 const KEPT_DAYS: u32 = 90;
 
-/// Films take room for 90 days, and then for the delay of 30 days and a week until the next prune.
-const CROWDED_DAYS: u32 = KEPT_DAYS + 30 + 7;
+/// The agent takes the growth from its last week of runs, and the machine may be off for another.
+const GROWTH_DAYS: u32 = 16;
+
+/// The agent reminds the member each week while vanished files go early.
+const REMINDER_DAYS: u32 = 7;
 
 #[derive(Default)]
 pub(super) struct Judge {
@@ -33,6 +36,8 @@ pub(super) struct Judge {
     stored: BTreeMap<PathBuf, Version>,
     /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
     vanished: Vec<(PathBuf, Version, u32)>,
+    /// The first day of each gap that the last backup has.
+    lacking_since: BTreeMap<PathBuf, u32>,
     /// The last day with each trouble, and the last with a wrong clock.
     troubled: BTreeMap<Trouble, u32>,
     wrong_clock_on: Option<u32>,
@@ -58,7 +63,14 @@ impl Judge {
         self.year.faults.entry(kind).or_insert_with(|| (0, format!("day {}: {example}", self.day))).0 += 1;
     }
 
-    pub(super) fn hear(&mut self, day: u32, folder: &Folder, is_clock_wrong: bool, notices: Vec<Notice>) {
+    /// `room` is what the nodes' disks show to be left of the quota.
+    pub(super) fn hear(
+        &mut self,
+        day: u32,
+        folder: &Folder,
+        (room, is_clock_wrong): (u64, bool),
+        notices: Vec<Notice>,
+    ) {
         self.day = day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
@@ -68,20 +80,19 @@ impl Judge {
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
         for Notice { cause, text, .. } in notices {
             let had = |days, trouble| within(days, self.troubled.get(&trouble).copied());
-            let is_crowded = had(CROWDED_DAYS, Trouble::Films);
             let has_cause = match &cause[..] {
                 "well" => self.year.notices.iter().any(|(_, cause)| cause != "well"),
                 "failed" => had(0, Trouble::AbsentDisk),
                 "left-out" => had(0, Trouble::Link) || had(0, Trouble::RestlessFile),
-                "room" => had(0, Trouble::Download) || is_crowded,
-                "thinning" => is_crowded,
+                "room" => had(0, Trouble::Download) || room < ROOM / 4,
+                "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
                 // One reminder follows.
                 "shrunk" => within(8, self.loss_seen_on),
                 "upkeep" => within(0, self.wrong_clock_on),
                 _ => false,
             };
             if !has_cause {
-                self.fault("a notice has no cause", format!("{cause}: {text}"));
+                self.fault("a notice has no cause", format!("{cause}, with {room} bytes left: {text}"));
             }
             match &cause[..] {
                 "failed" | "left-out" | "room" => self.told_on = Some(day),
@@ -108,11 +119,11 @@ impl Judge {
             let is = |version: &Version| bytes.len() as u64 == version.size && bytes == version.bytes();
             if path.starts_with(folder.place_of(Trouble::RestlessFile)) {
                 let is_whole = !bytes.is_empty() && (is(version) || bytes.iter().all(|byte| *byte == bytes[0]));
-                lacking.extend((!is_whole).then_some((path.clone(), version.day)));
+                lacking.extend((!is_whole).then(|| path.clone()));
             } else if is(version) {
                 stored.insert(path.clone(), *version);
             } else {
-                lacking.push((path.clone(), version.day));
+                lacking.push(path.clone());
                 match self.stored.get(path) {
                     Some(old) if is(old) => _ = stored.insert(path.clone(), *old),
                     Some(_) => self.fault("a file that exists has dropped out of the backup", text(path)),
@@ -121,7 +132,7 @@ impl Judge {
             }
         }
         let torn = before.databases.iter().filter(|(path, rows)| !is_sound(&restored(&target, path), *rows));
-        lacking.extend(torn.map(|(path, _)| (path.clone(), self.day)));
+        lacking.extend(torn.map(|(path, _)| path.clone()));
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
         self.judge_gaps(folder, &lacking, &answer, &field(&status, "gaps"));
         // A file that has only moved has not vanished.
@@ -134,21 +145,23 @@ impl Judge {
         Ok(target.exists().then(|| fs::remove_dir_all(target)).transpose().map(drop)?)
     }
 
-    /// `lacking` has the files that did not come back, each with the day of its last change.
-    fn judge_gaps(&mut self, folder: &Folder, lacking: &[(PathBuf, u32)], answer: &Value, gaps: &Value) {
-        let since = |(path, changed_on): &(PathBuf, u32)| {
+    /// `lacking` has the files that did not come back.
+    fn judge_gaps(&mut self, folder: &Folder, lacking: &[PathBuf], answer: &Value, gaps: &Value) {
+        let first_day = |path: &PathBuf| (path.clone(), self.lacking_since.get(path).copied().unwrap_or(self.day));
+        self.lacking_since = lacking.iter().map(first_day).collect();
+        let since = |path: &PathBuf| {
             let trouble = folder.troubles.iter().find(|(trouble, _)| path.starts_with(folder.place_of(**trouble)));
-            trouble.map_or(*changed_on, |(_, (first, _))| *first)
+            trouble.map_or(self.lacking_since[path], |(_, (first, _))| *first)
         };
-        if let Some((path, _)) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
+        if let Some(path) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
             self.fault("a file is lacking, and no notice has come", text(path));
         }
         let in_doubt = [Trouble::AbsentDisk, Trouble::RestlessFile];
         let named = Vec::from_iter(gaps.as_array().into_iter().flatten().filter_map(|gap| gap["path"].as_str()));
-        match lacking.iter().find(|(path, _)| !named.iter().any(|gap| path.starts_with(gap))) {
+        match lacking.iter().find(|path| !named.iter().any(|gap| path.starts_with(gap))) {
             _ if self.wrong_clock_on == Some(self.day) => {}
-            Some((path, _)) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
-            Some((path, _)) => self.fault("a file is lacking, and status does not name it", text(path)),
+            Some(path) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
+            Some(path) => self.fault("a file is lacking, and status does not name it", text(path)),
             None if lacking.is_empty() == (answer["answer"] == "yes") => {}
             // These are in doubt even if the backup happens to have them whole.
             None if in_doubt.iter().any(|it| folder.troubles.contains_key(it)) && answer["answer"] == "careful" => {}
@@ -168,8 +181,8 @@ impl Judge {
         let hit = |version: &Version| by_time.get(&(version.number * 1_000_000_000)).copied();
         self.year.judged.1 += self.vanished.len() as u64;
         let missing = Vec::from_iter(self.vanished.extract_if(.., |(_, version, _)| hit(version).is_none()));
-        // The member is reminded each week while versions go early, and the nodes keep them for 30 days more.
-        if let Some((path, _, on)) = missing.first().filter(|_| self.warned_on.is_none_or(|on| day > on + 60)) {
+        let is_untold = |on: u32| self.warned_on.is_none_or(|warned_on| on > warned_on + REMINDER_DAYS);
+        if let Some((path, _, on)) = missing.iter().find(|(.., on)| is_untold(*on)) {
             self.fault("a file that vanished lately cannot be found", format!("{} of day {on}", text(path)));
         }
         let Some((version, hit)) = self.vanished.iter().choose(rng).and_then(|it| Some((it.1, hit(&it.1)?))) else {
