@@ -18,6 +18,7 @@ mod meet;
 mod reports;
 mod shares;
 mod store;
+mod trust;
 mod vaults;
 mod watch;
 mod which;
@@ -115,7 +116,9 @@ pub enum NodeCommand {
     Meet(meet::MeetArgs),
     /// Move all shards to other nodes, then leave the cluster
     Leave(LeaveArgs),
-    /// Remove a node from the cluster permanently (on the founding node)
+    /// Vouch for new machines, so that the others rely on them before their 30 days are over (on the founding node)
+    Confirm(trust::ConfirmArgs),
+    /// Remove a node from the cluster permanently, and list those that it has admitted (on the founding node)
     Evict(StateArgs),
     /// Declare a node and its data lost (on the founding node)
     Lost(StateArgs),
@@ -272,17 +275,10 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {
             tokio::task::spawn_blocking(move || store::stats(&args)).await?
         }
-        NodeCommand::Evict(args) => {
-            let (node, text) = declare(&args, true).await?;
-            say!(
-                "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave \
-                 it running, if you trust it, until 'potluck cluster status' says that all is safe.",
-                node.short()
-            );
-            Ok(DONE)
-        }
+        NodeCommand::Confirm(args) => trust::confirm(args).await,
+        NodeCommand::Evict(args) => trust::evict(args).await,
         NodeCommand::Lost(args) => {
-            let (node, text) = declare(&args, false).await?;
+            let (node, text) = declare_lost(&args).await?;
             say!(
                 "{} is {text}. The others take its place on the ring; if it comes back, it counts again.",
                 node.short()
@@ -445,6 +441,8 @@ struct Operator {
     peer: Peer,
     cluster: ClusterId,
     is_key_locked: bool,
+    /// The cluster's key, once its words were read.
+    lent: std::cell::OnceCell<[u8; 32]>,
 }
 
 impl Operator {
@@ -466,7 +464,7 @@ impl Operator {
         let gate = Arc::new(OperatorGate { cert });
         let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
-        Ok(Self { endpoint, peer, cluster, is_key_locked: identity::is_key_locked(data) })
+        Ok(Self { endpoint, peer, cluster, is_key_locked: identity::is_key_locked(data), lent: Default::default() })
     }
 
     /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.
@@ -490,8 +488,11 @@ impl Operator {
     }
 
     async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
-        let lent = (self.is_key_locked && key::is_needed(&kind)).then(|| key::ask(self.cluster)).transpose()?;
-        let cluster_key = lent.map(|seed| seed.to_vec().into()).unwrap_or_default();
+        if self.is_key_locked && key::is_needed(&kind) && self.lent.get().is_none() {
+            let seed = key::ask(self.cluster)?;
+            self.lent.get_or_init(|| seed);
+        }
+        let cluster_key = self.lent.get().map(|seed| seed.to_vec().into()).unwrap_or_default();
         match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key })).await? {
             reply::Kind::Admin(reply) => Ok(reply),
             _ => bail!("the node sent an unexpected reply"),
@@ -642,12 +643,11 @@ fn looked_after(status: &wire::StatusReply) -> String {
     if stripes.is_empty() { "no stripe yet".into() } else { stripes.join(", ") }
 }
 
-async fn declare(args: &StateArgs, evict: bool) -> anyhow::Result<(NodeId, String)> {
+async fn declare_lost(args: &StateArgs) -> anyhow::Result<(NodeId, String)> {
     let operator = Operator::connect(&args.own.data)?;
     let node = operator.find(&args.node).await?;
     let state = admin::State { node: Bytes::copy_from_slice(node.as_bytes()) };
-    let kind = if evict { admin::Kind::Evict(state) } else { admin::Kind::Lost(state) };
-    Ok((node, operator.admin(kind).await?.text))
+    Ok((node, operator.admin(admin::Kind::Lost(state)).await?.text))
 }
 
 #[cfg(test)]

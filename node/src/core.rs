@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_proto::clocks::Stamp;
 use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
@@ -62,6 +63,7 @@ use crate::store::segments::table::Table;
 use crate::vaults::endings::Endings;
 use crate::vaults::heads::Heads;
 use crate::vaults::parcels::Parcels;
+use crate::vaults::promises::Promises;
 use crate::vaults::quota::Quotas;
 use crate::vaults::shares::Bookkeeper;
 use crate::vaults::sweeps::Sweeps;
@@ -99,6 +101,8 @@ pub struct Core {
     pub heads: Arc<Heads>,
     /// The vaults' sweeps.
     pub sweeps: Sweeps,
+    /// The ranks that are kept free for the vaults' next charters.
+    pub(crate) promises: Promises,
     /// The vaults' acknowledged stripes, and their holders.
     pub(crate) inventory: Inventory,
     /// How far repair has come.
@@ -190,6 +194,7 @@ impl Core {
             // A simulation gives each run of a node the same seed.
             inventory: Inventory::open(&folder, seeds.next_u64() ^ clock()),
             repair: Repair::default(),
+            promises: Promises::open(&folder)?,
             quotas: Quotas::open(&folder)?,
             shares: Bookkeeper::open(&folder)?,
             endings: Endings::open(&folder)?,
@@ -321,6 +326,11 @@ impl Core {
     #[must_use]
     pub fn running_ms(&self) -> u64 {
         self.ran_before_ms + self.uptime().as_millis() as u64
+    }
+
+    /// This moment, for spans that no wrong clock may cut short.
+    pub(crate) fn stamp(&self) -> Stamp {
+        Stamp { wall_ms: self.membership.clocks.confirmed_ms(self.membership.now()), running_ms: self.running_ms() }
     }
 
     /// Whether nobody would miss a stripe: its vault is ending, or only the vault's delay keeps it.

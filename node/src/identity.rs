@@ -286,6 +286,15 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
     }
 }
 
+/// The file that says when this node has first seen each machine.
+pub(crate) const ARRIVALS: &str = "arrivals";
+
+/// Reads that file.
+pub(crate) fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
+    let read = durable::read(&folder.join(ARRIVALS))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
+    read.transpose().map(Option::unwrap_or_default).map_err(io::Error::other)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,7 +28,7 @@ use potluck_proto::cert::VaultCert;
 use potluck_proto::ending::Ending;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{MemberRecord, MemberTable, Merged, SignedRecord, Standing, Statement};
+use potluck_proto::member::{Aged, MemberRecord, MemberTable, Merged, SignedRecord, Standing, Statement};
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::{Present, Ring};
 use potluck_proto::sync::Mutex;
@@ -70,13 +70,24 @@ pub struct View {
     pub up: BTreeMap<NodeId, Instant>,
     /// The nodes that are up: those on the ring, and the others.
     present: OnceLock<(Present, Vec<NodeId>)>,
+    aged: Arc<Aged>,
 }
 
 impl View {
     /// The view of `me` on a table and its ring.
     pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
         let (digest, table) = (table.digest(), Arc::new(table.clone()));
-        Self { me, table, digest, marks: Arc::default(), ring, up, present: OnceLock::new() }
+        Self { me, table, digest, marks: Arc::default(), ring, up, present: OnceLock::new(), aged: Arc::default() }
+    }
+
+    /// Whether a machine is no longer new, so that a shard is safe with it.
+    pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
+        self.aged.vets(&self.table, node)
+    }
+
+    /// Whether some machines are new, and the others can do without them.
+    pub(crate) fn has_elders(&self) -> bool {
+        self.aged.elders(&self.table).is_some()
     }
 
     /// How to reach a node; `None` if it is unknown.
@@ -465,6 +476,18 @@ impl Membership {
         })
     }
 
+    /// Notes machines that are no longer new.
+    pub(crate) fn add_aged(&self, more: Aged) {
+        self.view.send_if_modified(|view| {
+            let aged = Arc::new(view.aged.and(more));
+            let is_news = aged != view.aged;
+            if is_news {
+                *view = Arc::new(View { aged, ..(**view).clone() });
+            }
+            is_news
+        });
+    }
+
     /// Changes the table and, if `change` says that it did, publishes a new view.
     fn change(&self, change: impl FnOnce(&mut MemberTable) -> bool) -> bool {
         let mut table = self.table.lock();
@@ -473,7 +496,8 @@ impl Membership {
             self.view.send_modify(|view| {
                 let mut up = view.up.clone();
                 up.retain(|node, _| !matches!(table.standing(node), Some(Standing::Evicted)));
-                *view = Arc::new(View::new(self.me, &table, table.ring_after(&view.ring), up));
+                let new = View::new(self.me, &table, table.ring_after(&view.ring), up);
+                *view = Arc::new(View { aged: view.aged.clone(), ..new });
             });
         }
         changed

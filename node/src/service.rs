@@ -27,7 +27,7 @@ use crate::inventory::Enrolled;
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
 use crate::upkeep::history;
-use crate::upkeep::sweeping::check_named;
+use crate::upkeep::sweeping::{check_named, follow_sweep};
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
@@ -150,10 +150,7 @@ async fn answer(
         Kind::FollowSweep(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
-            core.sweeps.tell(vault, call.sweep);
-            let sweeps = core.clone();
-            let progress = core.executor.run(move || sweeps.sweeps.progress(&vault)).await;
-            reply::Kind::FollowSweep(progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?)
+            reply::Kind::FollowSweep(follow_sweep(core, vault, call.sweep).await?)
         }
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;

@@ -12,6 +12,7 @@ pub(crate) mod shares;
 pub(crate) mod silence;
 pub(crate) mod sweeping;
 pub mod trash;
+pub(crate) mod vetting;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -4,6 +4,7 @@ pub mod endings;
 pub mod heads;
 pub(crate) mod history;
 pub mod parcels;
+pub(crate) mod promises;
 pub mod quota;
 pub(crate) mod shares;
 pub mod sweeps;

@@ -2,10 +2,13 @@
 //!
 //! Charters travel in the member table, and the newest wins. Layout: FORMAT.md, "Charters".
 
+mod promise;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 
+pub use self::promise::Promise;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::VaultId;
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
@@ -27,7 +30,7 @@ pub struct Terms {
     pub number: u32,
     /// The epoch of the keys for new data, from 1.
     pub epoch: u16,
-    /// How long sweeps must have left a stripe out before it is condemned, in whole seconds of running time.
+    /// How long sweeps must have left a stripe out before it is condemned, in whole seconds.
     pub delay: Duration,
     /// Sweeps up to this number need not wait.
     pub freed: u64,
@@ -92,7 +95,7 @@ impl Charter {
     /// Orders a vault's charters. The epoch comes first, so that it never falls.
     #[must_use]
     pub fn rank(&self) -> u64 {
-        u64::from(self.epoch) << 32 | u64::from(self.number)
+        self.terms.rank()
     }
 
     /// The greatest sweep that a head may name. Each charter raises it, so no device can use the numbers up.

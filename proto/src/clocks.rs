@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::human::Span;
 
 /// A clock further off than this is wrong. Network time is accurate to a second, and latency adds a few more.
@@ -15,6 +16,57 @@ pub const OTHERS: usize = 2;
 /// What a node's wrong clock means, for its operator.
 pub const ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
+
+/// The calendar ends a span only if the machine has run for one part in so many of it: 48 minutes a day.
+const LEAST_RUNNING: u32 = 30;
+
+/// A moment by two clocks, from which a span is measured that no wrong clock may cut short.
+///
+/// The running time cannot jump, but stands still while the machine is off. The calendar counts as well, if other
+/// machines have confirmed it at both ends.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Stamp {
+    /// Milliseconds since 1970; `None` unless they are confirmed.
+    pub wall_ms: Option<u64>,
+    /// The machine's total running time, in milliseconds.
+    pub running_ms: u64,
+}
+
+impl Stamp {
+    /// Whether so much time has surely passed since this moment.
+    #[must_use]
+    pub fn has_lasted(self, span: Duration, now: Self) -> bool {
+        let ran = Duration::from_millis(now.running_ms.saturating_sub(self.running_ms));
+        ran >= span / LEAST_RUNNING && self.left(span, now).is_zero()
+    }
+
+    /// What remains of the span, if the machine goes on as usual.
+    #[must_use]
+    pub fn left(self, span: Duration, now: Self) -> Duration {
+        let passed_ms = now.wall_ms.zip(self.wall_ms).map_or(0, |(now, then)| now.saturating_sub(then));
+        span.saturating_sub(Duration::from_millis(passed_ms.max(now.running_ms.saturating_sub(self.running_ms))))
+    }
+
+    /// Adds a date that was not confirmed then, and brings back what lies in the future. The moment only gets later by
+    /// that, or stays where it truly was. Returns whether it has changed.
+    pub fn mend(&mut self, now: Self) -> bool {
+        let (before, running_ms) = (*self, self.running_ms.min(now.running_ms));
+        let latest_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
+        let is_sound = |ms: &u64| now.wall_ms.is_none_or(|now_ms| *ms <= now_ms);
+        *self = Self { wall_ms: self.wall_ms.filter(is_sound).or(latest_ms), running_ms };
+        *self != before
+    }
+
+    /// Writes it as two u64. A date that is not confirmed is 0.
+    pub fn encode(self, encoder: &mut Encoder) {
+        encoder.u64(self.wall_ms.unwrap_or(0)).u64(self.running_ms);
+    }
+
+    /// Reads [`Stamp::encode`].
+    pub fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { wall_ms: Some(decoder.u64("date")?).filter(|ms| *ms > 0), running_ms: decoder.u64("running time")? })
+    }
+}
 
 /// Milliseconds by which this clock is ahead of another; negative if it is behind. `here_ms` is the local time when the
 /// answer arrived. The other clock is assumed to have been read halfway through `round_trip`.
@@ -62,6 +114,23 @@ pub(crate) fn rough(span: Duration) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_span_ends_by_running_time_or_by_a_calendar_that_others_confirm() {
+        let (day, month) = (86_400_000, Duration::from_secs(30 * 86_400));
+        let at =
+            |date: Option<u64>, hours: u64| Stamp { wall_ms: date.map(|it| it * day), running_ms: hours * day / 24 };
+        let began = at(Some(100), 0);
+        assert!(began.has_lasted(month, at(Some(130), 90)) && !began.has_lasted(month, at(Some(129), 87)));
+        assert!(began.has_lasted(month, at(None, 720)) && !began.has_lasted(month, at(None, 719)));
+        assert!(!began.has_lasted(month, at(Some(9000), 23)), "all clocks have jumped together");
+
+        let mut unsure = at(None, 0);
+        assert!(!unsure.has_lasted(month, at(Some(9000), 90)));
+        assert!(unsure.mend(at(Some(105), 24)) && unsure == at(Some(104), 0) && !unsure.mend(at(Some(106), 48)));
+        let mut lost = at(Some(9000), 500);
+        assert!(lost.mend(at(Some(100), 1)) && lost == at(Some(100), 1));
+    }
 
     const DAY: i64 = 86_400_000;
 

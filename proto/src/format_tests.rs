@@ -101,6 +101,7 @@ fn membership_and_heads() {
     assert_vector("ending", Ending::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
     let terms = Terms { number: 3, epoch: 2, delay: DEFAULT_DELAY, freed: 7, keys: "keys".into() };
     assert_vector("charter", terms.sign(&key(1)).unwrap().as_bytes());
+    assert_vector("promise", &terms.promise(&key(1)).bytes);
     assert_vector("head", head().bytes());
     assert_vector("sweep", &Sweep::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
     let token = InviteToken {

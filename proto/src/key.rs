@@ -57,6 +57,8 @@ pub enum Context {
     Decree,
     /// A `Charter`.
     Charter,
+    /// A `Promise` for a charter.
+    Promise,
 }
 
 impl Context {
@@ -77,6 +79,7 @@ impl Context {
             Context::Claim => b"potluck 1 claim\0",
             Context::Decree => b"potluck 1 decree\0",
             Context::Charter => b"potluck 1 charter\0",
+            Context::Promise => b"potluck 1 charter promise\0",
         }
     }
 

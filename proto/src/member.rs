@@ -3,6 +3,7 @@
 //! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
+mod arrivals;
 mod charters;
 mod decrees;
 mod delegates;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
 pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::charter::Charter;
@@ -432,9 +434,10 @@ impl MemberTable {
         if cert.cluster() != self.cluster || self.is_surplus_vault(&cert) {
             return false;
         }
-        // No delegate overrules the cluster's key, and no dismissed one overrules anybody.
+        // No delegate overrules the cluster's key or lowers a quota, and no dismissed one overrules anybody.
         let rank = |cert: &VaultCert| {
-            (cert.mandate().is_none(), self.upholds(cert.mandate()), cert.issued_ms(), cert.as_bytes().to_vec())
+            let room = cert.mandate().map(|_| cert.quota().wrapping_sub(1));
+            (cert.mandate().is_none(), self.upholds(cert.mandate()), room, cert.issued_ms(), cert.as_bytes().to_vec())
         };
         match self.vaults.get(&cert.vault()) {
             Some(old) if rank(old) >= rank(&cert) => false,

@@ -32,10 +32,12 @@
 //!
 //! This file decides; it sends nothing and stores nothing.
 
+mod dating;
 mod former;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use self::dating::dated;
 pub use self::former::FORMER_LIMIT;
 use self::former::Former;
 use crate::encoding::{DecodeError, Decoder, Encoder};

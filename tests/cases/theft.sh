@@ -347,6 +347,120 @@ case_a_released_program_uses_a_locked_vault_or_asks_for_an_upgrade() {
     done
 }
 
+# released_node N: a node of version 0.2.0, which knows no charters, joins and runs.
+released_node() {
+    local packed=$cases/../../../shared/released/573cc50/potluck.xz
+    [ -e "$packed" ] || skip "needs the released programs"
+    [ -e old/potluck ] || { mkdir old && xz -dc "$packed" >old/potluck && chmod +x old/potluck; }
+    old/potluck node join "$(potluck node invite --data node1 --zone "z$1")" --data "node$1" \
+        --listen "$loopback:481$1" --http off --capacity 5GB
+    PATH=$here/old:$PATH start "$1"
+    eventually sees 1 "$1"
+}
+
+case_the_words_read_a_locked_vault_from_a_survivor_without_the_charter() {
+    vault 2 --scheme 1+1
+    released_node 3
+    eventually potluck vault scheme 1+2
+    potluck vault lock --words sheet.txt
+    potluck backup f
+    stop 1
+    stop 2
+    as new potluck vault recover --sheet sheet.txt --no-passphrase --at "$loopback:4813"
+    same "$(as new potluck dump latest "$here/f/a")" 1
+}
+
+case_released_newcomers_end_no_delay() {
+    export POTLUCK_TRASH_TIME=1s
+    locked 2
+    head -c 2M /dev/urandom >f/a
+    potluck backup f
+    potluck forget latest --prune
+    for n in 3 4 5; do released_node $n; done
+    eventually potluck prune
+    ends 0 potluck prune --json
+    says '"waiting_bytes":[1-9][0-9]{6}'
+    potluck status >"$here.said" || true
+    says 'free again on'
+}
+
+case_a_lock_finds_the_words_in_the_vault_and_leads_to_their_removal() {
+    vault
+    mkdir f/old
+    cp sheet.txt f/old/notes.md
+    # A file that is named is stored whatever it holds.
+    potluck backup f f/old/notes.md
+    potluck put - paper <sheet.txt
+    rm -r f/old
+    potluck backup f
+    ends 0 potluck vault lock --words sheet.txt
+    says "24 words in paper.*potluck rm"
+    local id
+    id=$(grep -oP "f/old/notes.md.*potluck forget \K\w+(?=')" "$here.said")
+    potluck forget "$id"
+    potluck rm paper
+    potluck prune --now --max-unused 0 --words sheet.txt
+    ends 0 potluck vault lock --words sheet.txt --json
+    says '"words_in":\{("complete":true,"files":\[\]|"files":\[\],"complete":true)'
+}
+
+case_nights_from_before_a_theft_stay_the_latest_and_a_second_run_agrees() {
+    POTLUCK_PASSPHRASE='correct horse' enters ann 4811 found
+    export POTLUCK_PASSPHRASE='correct horse'
+    as ann potluck vault lock --keep-passphrase --words ann.txt
+    as ann potluck agent stop
+    as ann potluck backup ann/Photos
+    echo night >ann/Photos/note
+    as ann potluck run ann/keys/default/nightly.toml
+    local safe
+    safe=$(now)
+    echo pay >ann/Photos/note
+    as ann potluck run ann/keys/default/nightly.toml
+    for _ in 1 2; do
+        ends 0 as new potluck vault recover --sheet ann.txt --stolen --yes --since "$safe"
+        never_says 'never locked'
+        says 'Nothing that the history has is missing'
+        same "$(as new potluck dump latest "$here/ann/Photos/note")" night
+    done
+}
+
+case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
+    needs python3
+    three --lock
+    enters eve 4814 join "$(as ann potluck invite eve)"
+    is_told() { grep 'new machines.*eve .*admitted by ann' <(as cat potluck status); }
+    eventually is_told
+    as ann potluck node confirm bob <ann.txt.cluster
+    is_vetted() { grep -P '"name":"bob"[^}]*"vetted":true' <(as cat potluck status --json); }
+    eventually is_vetted
+
+    local data=$here/bob/keys/.node
+    kill "$(<bob/keys/.node.pid)"
+    eventually potluck node restore-key --data "$data" <ann.txt.cluster
+    potluck node run --data "$data" >bob.log 2>&1 &
+    is_back() { [[ $(potluck node status --data "$data") == *"4 up of"* ]]; }
+    eventually is_back
+    ends 0 terminal 'Evict .*eve' y 'Evict .*cat' n -- potluck node evict ann --data "$data"
+    says 'these stay until'
+    ends 0 potluck node status --data "$data"
+    says '2 up of 2'
+}
+
+case_the_agent_asks_for_the_paper_after_a_year() {
+    needs faketime
+    enters ann 4811 found --lock
+    as ann potluck agent stop
+    asks() {
+        for day in "$@"; do as ann faketime --exclude-monotonic -f "+${day}d" potluck agent look; done
+        grep -q '"words"' ann/keys/default/agent.told && grep -q 'sheet --check' ann/keys/default/agent.told
+    }
+    ends 1 asks 360
+    asks 366
+    ends 4 as ann potluck vault sheet --check --words ann.txt.cluster
+    as ann faketime --exclude-monotonic -f +367d potluck vault sheet --check --words ann.txt
+    ends 1 asks 368
+}
+
 case_a_locked_founder_gets_a_yes_once_its_first_backup_is_spread() {
     three --lock
     as ann potluck run ann/keys/default/nightly.toml

@@ -23,6 +23,7 @@ use potluck_node::store::segments::log::segment_name;
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::InviteToken;
+use potluck_proto::node_folder::CLUSTER_KEY;
 use potluck_proto::transport::{Executor, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
 use rand::SeedableRng;
@@ -36,6 +37,9 @@ const PORT: u16 = 4701;
 
 /// The wall-clock time at which simulations start. No decision depends on it.
 const EPOCH_MS: u64 = 1_700_000_000_000;
+
+/// Stands for the words of a founder that has locked its key away.
+const PAPER: &str = "paper";
 
 /// Polling interval, in virtual time.
 const POLL: Duration = Duration::from_millis(250);
@@ -463,19 +467,43 @@ impl SimCluster {
         self.operate(admin::Kind::Lost(admin::State { node })).await.map(|_| ())
     }
 
-    /// One call of the founder's operator.
+    /// Lets a node invite without the cluster's words. The founder locks its key away for that.
+    pub async fn delegate(&mut self, number: usize) -> anyhow::Result<()> {
+        self.operate(admin::Kind::Delegate(admin::State { node: self.id(number).0.to_vec().into() })).await?;
+        if number == 0 {
+            let folder = &self.slots[0].folder;
+            std::fs::rename(folder.join(CLUSTER_KEY), folder.join(PAPER))?;
+            std::fs::write(folder.join("cluster.locked"), "")?;
+        }
+        let knows = |node: &Node| node.core().membership.view().table.mandate(&self.id(number)).is_some();
+        self.until("all know of the delegate", Duration::from_secs(300), |cluster| cluster.running().all(knows)).await
+    }
+
+    /// As [`Self::admit`], by a delegate's invite.
+    pub async fn admit_by(&mut self, delegate: usize, zone: usize) -> anyhow::Result<usize> {
+        let invite = admin::Kind::Invite(admin::Invite { valid_for_s: 60, ..Default::default() });
+        let token = self.operate_at(delegate, invite).await?.token.parse()?;
+        self.admit_with(token, zone, None).await
+    }
+
+    /// One call of the founder's operator, who has the cluster's words.
     pub async fn operate(&mut self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
-        let founder = &self.slots[0];
+        self.operate_at(0, kind).await
+    }
+
+    async fn operate_at(&mut self, number: usize, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
+        let founder = &self.slots[number];
+        let cluster_key = std::fs::read(founder.folder.join(PAPER)).unwrap_or_default().into();
         let (key, cert) = identity::operator(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };
         let ip = self.new_ip();
         // An operator sits at the node's machine.
-        self.network.set_way(ip, self.slots[0].ip, NetConfig::perfect());
+        self.network.set_way(ip, self.slots[number].ip, NetConfig::perfect());
         let endpoint = (self.bind(ip))(&key, Arc::new(OperatorGate { cert }), Limits::client())?;
-        let call = request::Kind::Admin(wire::Admin { kind: Some(kind), ..Default::default() });
+        let call = request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key });
         let answer = endpoint.call(&peer, call, Vec::new(), Duration::from_secs(30)).await;
         endpoint.close(Duration::from_secs(1)).await;
-        match answer.context("the founder refuses its operator")?.0 {
+        match answer.context("the node refuses its operator")?.0 {
             reply::Kind::Admin(reply) => Ok(reply),
             _ => bail!("another kind of answer"),
         }

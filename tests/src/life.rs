@@ -188,6 +188,12 @@ impl Life {
             Event::Lock(number) | Event::Theft(number) if number >= self.members.len() => Ok(()),
             Event::Lock(number) => self.lock(number).await,
             Event::Theft(number) => self.rob(number, rng).await,
+            Event::Overrun(inviter) => self.overrun(inviter % self.machines.all.len()).await,
+            Event::Abandon => self.abandon(rng).await,
+            Event::SlowClocks => {
+                self.slow_clocks_down();
+                Ok(())
+            }
             Event::Morning => self.morning().await,
             Event::Ask => {
                 self.ask(rng);
@@ -213,6 +219,7 @@ impl Life {
         let (mut victims, count) = match whom {
             Whom::Any(count) => (self.machines.those(|number, _| self.machines.runs(number)), count),
             Whom::Holders(count) => (self.oracle.recent_holders(rng), count),
+            Whom::Thiefs => (self.machines.those(|_, machine| machine.is_thiefs), usize::MAX),
             Whom::Zone => (self.machines.those(|_, machine| machine.zone == 0), usize::MAX),
         };
         victims.shuffle(rng);

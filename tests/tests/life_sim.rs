@@ -102,6 +102,14 @@ fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
     assert!(report.tally.compared >= 10, "{}", report.tally);
 }
 
+#[test]
+fn a_stolen_founder_or_delegate_destroys_nothing_by_invites() {
+    for inviter in 0..2 {
+        let report = life::live(&Script::overrun(sim::seed(1) + inviter as u64, inviter)).unwrap();
+        assert_eq!(report.faults, [], "inviter {inviter}");
+    }
+}
+
 /// In this life the list of snapshots loses a part, while a guest's head from before the last prune is unmerged.
 #[test]
 fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {

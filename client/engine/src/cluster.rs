@@ -38,6 +38,7 @@ use potluck_proto::wire;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
+pub(crate) use self::heads::charters::{Round, Vote};
 use cache::Cache;
 use calls::Calls;
 use enrolling::Unnamed;

@@ -136,6 +136,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if let Some(reports) = &status.reports {
         add_cluster(status, &mut table, reports);
     }
+    status.new_machines().into_iter().for_each(|text| table.fact("new machines", text));
     for wait in status.waiting() {
         table.fact("waiting", human::name(wait.as_bytes()));
     }

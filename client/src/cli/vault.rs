@@ -149,10 +149,17 @@ pub(super) struct Passphrase {
 }
 
 #[derive(Debug, Args)]
+#[command(
+    after_help = "If the paper is lost: a machine that is not locked prints a new one. From a locked one, create \
+a new vault and copy everything into it with 'potluck vault move --to NAME --keep'."
+)]
 pub(super) struct Sheet {
     /// Write it to a new file instead of standard output
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Only test your paper: type its 24 words. The agent asks for that once a year
+    #[arg(long, conflicts_with = "output")]
+    check: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -486,6 +493,9 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 }
 
 async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> {
+    if sheet.check {
+        return lock::check_paper(context);
+    }
     let place = || sheet.output.as_deref().map(NewSheet::at).transpose();
     drop(place()?);
     let session = context.open_as_owner().await?;

@@ -47,8 +47,20 @@ pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
 
 /// Whether a mandate is too little for this call.
 pub(super) fn is_needed(call: &admin::Kind) -> bool {
-    use admin::Kind::{Assign, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Shares};
-    matches!(call, Assign(_) | Delegate(_) | Dismiss(_) | End(_) | Evict(_) | Keep(_) | Lost(_) | Quota(_) | Shares(_))
+    use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Shares};
+    matches!(
+        call,
+        Assign(_)
+            | Confirm(_)
+            | Delegate(_)
+            | Dismiss(_)
+            | End(_)
+            | Evict(_)
+            | Keep(_)
+            | Lost(_)
+            | Quota(_)
+            | Shares(_)
+    )
 }
 
 /// Checks the words, lets the running node invite by a mandate, and removes the key.

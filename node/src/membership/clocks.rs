@@ -1,5 +1,5 @@
 //! Compares this node's clock with the times that members report in table exchanges. A wrong clock is reported to the
-//! operator, but no decision depends on it.
+//! operator, and ends no delay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,6 +19,9 @@ const LAST: Duration = Duration::from_secs(3600);
 /// If wall clock and running time drift this far apart, the clock was set or the machine slept. Earlier reports are
 /// then void.
 const SET: Duration = Duration::from_secs(10);
+
+/// A clock that is off by less is good enough to count days.
+const NEAR: Duration = Duration::from_secs(3600);
 
 /// Time between two warnings about a wrong clock.
 const SAY_AGAIN: Duration = Duration::from_secs(6 * 3600);
@@ -67,6 +70,14 @@ impl Clocks {
     #[must_use]
     pub fn ahead_ms(&self, now: Moment) -> Option<i64> {
         self.0.lock().ahead_ms(now)
+    }
+
+    /// This node's time, if another member confirms it and no more than half contradict it.
+    pub(crate) fn confirmed_ms(&self, now: Moment) -> Option<u64> {
+        let state = self.0.lock();
+        let heard = || state.heard.iter().filter(|heard| heard.counts(now));
+        let near = heard().filter(|heard| u128::from(heard.ahead_ms.unsigned_abs()) < NEAR.as_millis()).count();
+        (near > 0 && 2 * near >= heard().count()).then_some(now.wall_ms)
     }
 }
 

@@ -97,13 +97,18 @@ impl Placement<'_> {
         let Self { at, up, stripe, census } = self;
         let steady_after = STEADY_AFTER.min(at.config.lost_after);
         let is_steady = |home| at.view.up.get(home).is_some_and(|since| at.now - *since >= steady_after);
-        let surplus = plan::surplus(&census.facts(&at.walk(stripe, census.scheme), up), at.view.me);
+        let walk = at.walk(stripe, census.scheme);
+        let surplus = plan::surplus(&census.facts(&walk, up), at.view.me);
+        // A thief who can invite would otherwise draw all shards to new machines, or to the stolen one.
+        let mut concerned = walk.iter().take(census.scheme.n()).chain(census.live.keys());
+        let is_vetting = concerned.any(|node| *node != at.view.me && !at.view.is_vetted(node));
         // Repair would only bring another shard here, and the trash would take the room for that.
         let is_needed = up.len() <= census.scheme.n() && self.mine().count() == 1;
         let can_go = surplus.iter().filter(|(index, what)| match what {
             Surplus::Send { .. } if is_needed => false,
             // Repair has a home revive what is in its trash, which moves nothing.
             Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
+            Surplus::Hand { .. } if is_vetting => false,
             Surplus::Hand { home } => {
                 census.homes.contains(home) && (is_full || (is_steady(home) && !self.stays_for(home)))
             }
@@ -121,6 +126,7 @@ impl Placement<'_> {
     }
 
     /// Where each shard goes when this node leaves: home if possible, otherwise to a node without any of the stripe.
+    /// A vetted node comes before a new one.
     pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
         let (me, walk) = (self.at.view.me, self.at.walk(self.stripe, self.census.scheme));
         let facts = self.census.facts(&walk, self.up);
@@ -137,14 +143,16 @@ impl Placement<'_> {
                 return Handoff::Forgo(others[..enough].to_vec());
             }
             let home = assignment.home_of(index).filter(|home| *home != me && self.up.contains(home));
-            match home.filter(|home| has(facts.live, home, index)).or_else(|| plan::keepers(&facts, me, index).next()) {
-                Some(keeper) => {
+            let is_new = |node: &NodeId| !self.at.view.is_vetted(node);
+            let keepers = home.filter(|home| has(facts.live, home, index)).into_iter();
+            let free = plan::refuges(&facts, me).filter(|node| Some(*node) != home);
+            let mut takers = Vec::from_iter(home.into_iter().chain(free).filter(self.takers(Trust::Suspect)));
+            takers.sort_by_key(is_new);
+            match keepers.chain(plan::keepers(&facts, me, index)).min_by_key(is_new) {
+                Some(keeper) if !is_new(&keeper) || takers.iter().all(is_new) => {
                     Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) }
                 }
-                None => {
-                    let free = plan::refuges(&facts, me).filter(|node| Some(*node) != home);
-                    Handoff::Send(home.into_iter().chain(free).filter(self.takers(Trust::Suspect)).collect())
-                }
+                _ => Handoff::Send(takers),
             }
         };
         self.mine().map(|index| (index, handoff(index))).collect()
@@ -175,10 +183,14 @@ impl Placement<'_> {
 
     /// Drops the shards that no node is likely to take from `to_rebuild`, and puts the best targets first.
     pub(crate) fn choose_targets(&self, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>, is_slow: impl Fn(&NodeId) -> bool) {
+        let (view, k) = (&self.at.view, self.census.scheme.k());
+        let needs_vetted = view.has_elders() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {
             targets.retain(self.takers(Trust::Suspect));
             // The plan's order decides between equals.
-            targets.sort_by_cached_key(|node| (self.at.scores.trust(node), is_slow(node)));
+            targets.sort_by_cached_key(|node| {
+                (self.at.scores.trust(node), needs_vetted && !view.is_vetted(node), is_slow(node))
+            });
         }
         to_rebuild.retain(|(_, targets)| !targets.is_empty());
         let takers: BTreeSet<NodeId> = to_rebuild.iter().flat_map(|(_, targets)| targets).copied().collect();

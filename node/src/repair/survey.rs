@@ -201,7 +201,8 @@ impl<'a> Survey<'a> {
         let (core, ledger) = (self.core, &mut self.ledger);
         let at = core.situation();
         ledger.follow(&at, core.alerts.take_moved());
-        let wanted: Vec<_> = stripes.iter().filter(|stripe| !core.sweeps.has_condemned(stripe)).copied().collect();
+        let is_wanted = |stripe: &&StripeId| !core.sweeps.is_given_up(stripe, &core.store.held(stripe));
+        let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
         for stripe in wanted.iter().filter(|_| trusts_inventory(core)) {
             if ledger.locations.scheme(stripe).is_none()
                 && let Some(known) = inventoried(core, &at.view, *stripe, &core.store.held(stripe))

@@ -14,7 +14,7 @@ use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{ADDRESS_LIMIT, SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, SignedRecord, Standing, Statement, Verdict};
 use potluck_proto::transport::Caller;
 use potluck_proto::wire::{self, Code, admin, reply, request};
 
@@ -56,6 +56,7 @@ pub(super) async fn admin(
         Some(admin::Kind::Invites(call)) => admission::invites(core, call).await,
         Some(admin::Kind::Delegate(state)) => delegate(core, by, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Dismiss(state)) => dismiss(core, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Confirm(state)) => confirm(core, by, wire::id("node", &state.node)?).await,
         Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
         Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
         Some(admin::Kind::Stay(_)) => leaving::stay(core).await,
@@ -144,6 +145,18 @@ async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<w
         return Err(wire::Error::new(Code::UnsupportedVersion, message));
     }
     core.membership.merge(&view.table.delegation(key, node));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Vouches for a new member.
+async fn confirm(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let (key, view) = (by.key()?, core.membership.view());
+    if view.table.standing(&node) != Some(Standing::Member) {
+        return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
+    }
+    if !view.table.confirms(&node) {
+        core.membership.merge(&MemberTable::confirmation(key, node));
+    }
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use potluck_proto::charter::Charter;
+use potluck_proto::charter::{Charter, Promise};
 use potluck_proto::id::VaultId;
 use potluck_proto::wire::{reply, request};
 use potluck_proto::{durable, wire};
@@ -27,32 +27,50 @@ const AT_ONCE: usize = 16;
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Answers a reader of heads, with what the vault's charter and history add.
-pub(crate) async fn read_heads(core: &Core, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
+pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
     let (vault, history) = (wire::id("vault", &call.vault)?, &core.heads.history);
     if call.history {
         let ripe = Some(core.sweeps.ripe(&vault));
         return Ok(wire::HeadsReply { history: history.with(&vault, Timeline::to_wire), ripe, ..Default::default() });
     }
     let mut reply = core.heads.read(call).await?;
-    let view = core.membership.view();
+    let view;
+    (reply.promised, view) = match call.promise.is_empty() {
+        true => (0, core.membership.view()),
+        false => promise(core, vault, Promise::decode(&call.promise)?).await?,
+    };
     let charter = view.table.charter(&vault);
     reply.charter_rank = Some(charter.map_or(0, Charter::rank));
     if let Some(newer) = charter.filter(|charter| call.charter.is_some_and(|known| known < charter.rank())) {
         reply.charter = newer.as_bytes().clone();
     }
-    reply.ripe = charter.filter(|charter| !charter.delay.is_zero()).map(|charter| {
-        let own = history.with(&vault, |timeline| timeline.ripe(charter.delay, core.running_ms()));
-        own.max(charter.freed).max(core.sweeps.ripe(&vault))
-    });
+    // Nodes of version 0.3 end the delay by a quorum of these.
+    reply.ripe = charter.filter(|it| !it.delay.is_zero()).map(|it| it.freed.max(core.sweeps.ripe(&vault)));
     Ok(reply)
 }
 
-/// The answers of a vault's head replicas.
-pub(crate) async fn ask_replicas(core: &Core, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
+/// Returns the greatest rank that was promised before, and a view whose charter is on disk.
+async fn promise(core: &Arc<Core>, vault: VaultId, promise: Promise) -> Result<(u64, Arc<View>), wire::Error> {
+    if promise.vault != vault {
+        return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
+    }
+    let made = core.blocking(move |core| {
+        let made = core.promises.make(&promise, || core.membership.view())?;
+        core.membership.persist().map(|()| made)
+    });
+    made.await.map_err(io::Error::other).flatten().map_err(|error| {
+        tracing::error!(%vault, %error, "a promise for a charter cannot be written to disk");
+        wire::Error::new(wire::Code::Internal, "this node cannot write to its disk")
+    })
+}
+
+/// The answers of a vault's head replicas. It takes their charter in, which older nodes do not pass on.
+pub(crate) async fn ask_replicas(core: &Arc<Core>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
     let list = view.head_list(&vault);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
         list: Bytes::copy_from_slice(list.id().as_bytes()),
+        charter: Some(view.table.charter(&vault).map_or(0, Charter::rank)),
         ..Default::default()
     };
     let answers = stream::iter(list.members()).map(|node| {
@@ -69,7 +87,12 @@ pub(crate) async fn ask_replicas(core: &Core, view: &View, vault: VaultId) -> Ve
         }
     });
     let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
-    answers.into_iter().flatten().collect()
+    let answers = Vec::from_iter(answers.into_iter().flatten());
+    let charters = Vec::from_iter(answers.iter().map(|answer| answer.charter.clone()).filter(|it| !it.is_empty()));
+    if !charters.is_empty() {
+        core.membership.merge(&wire::Table { charters, ..Default::default() });
+    }
+    answers
 }
 
 /// Saves the history until `stop` is set, and once more then.
@@ -78,15 +101,9 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     loop {
         let is_last = tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok();
         unsaved.append(&mut core.heads.history.unsaved.lock());
-        let (view, running_ms) = (core.membership.view(), core.running_ms());
         for (vault, timeline) in core.heads.history.timelines.lock().iter_mut() {
-            let delay = view.table.charter(vault).map_or(Duration::ZERO, |charter| charter.delay);
-            let emptied = timeline.ripe(delay.saturating_add(core.config.trash_time), running_ms);
-            unsaved.extend(
-                timeline
-                    .advance(running_ms, core.sweeps.number(vault), emptied.min(core.sweeps.ripe(vault)))
-                    .then_some(*vault),
-            );
+            let has_changed = timeline.advance(core.running_ms(), core.sweeps.ripe(vault), core.config.trash_time);
+            unsaved.extend(has_changed.then_some(*vault));
         }
         for vault in unsaved.clone() {
             match core.blocking(move |core| save(core, &vault)).await.map_err(io::Error::other).flatten() {

@@ -107,7 +107,7 @@ async fn follow(core: &Arc<Core>) {
     }
 }
 
-async fn look(core: &Core, vault: VaultId, watch: &Watch, seen: &mut Seen) {
+async fn look(core: &Arc<Core>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
     let view = core.membership.view();
     let (list, answers) = (view.head_list(&vault), history::ask_replicas(core, &view, vault).await);
     let could_miss_one = list.members().count() - answers.len() >= list.quorum();

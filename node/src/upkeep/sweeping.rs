@@ -24,7 +24,6 @@ use crate::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
 use crate::vaults::sweeps::agreed_on;
 use crate::vaults::sweeps::claims::{Answer, is_ahead};
-use crate::vaults::sweeps::followed::ripe_by;
 
 /// Delay after a start before checking for missed sweeps.
 const START: Duration = Duration::from_secs(10);
@@ -150,28 +149,40 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
 
 /// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
 pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list, ripe) = agreed(core, view, vault).await?;
-    if !core.sweeps.is_news(&vault, (number, list)) {
-        core.sweeps.ripen(vault, ripe);
-        return Some(());
+    let (number, list, ripe_elsewhere) = agreed(core, view, vault).await?;
+    if core.sweeps.is_news(&vault, (number, list)) {
+        let (header, data) = read_stripe(core, view, list).await?;
+        let (device, is_own) = (&header.device, header.vault == vault);
+        let may = is_own && device.rights().contains(Rights::SWEEP) && !view.table.revoked(device);
+        match Sweep::decode(&data) {
+            Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, core.stamp()),
+            Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
+            Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
+        }
     }
-    let (header, data) = read_stripe(core, view, list).await?;
-    let may =
-        header.vault == vault && header.device.rights().contains(Rights::SWEEP) && !view.table.revoked(&header.device);
-    match Sweep::decode(&data) {
-        Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, ripe),
-        Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
-        Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
+    // Only a node that has just heard the newest sweep ends a delay: the data may have been brought back meanwhile.
+    let table = core.membership.view().table.clone();
+    let (delay, freed) = table.charter(&vault).map(|charter| (charter.delay, charter.freed)).unwrap_or_default();
+    // A leaving node could hand those stripes to nobody.
+    let (freed, now) = (if core.leaving() { freed.max(ripe_elsewhere) } else { freed }, core.stamp());
+    let has_new_dates = core.sweeps.with(&vault, |followed| {
+        followed.ripe_elsewhere = ripe_elsewhere;
+        followed.ripen(delay, freed, now)
+    });
+    if has_new_dates && let Ok(Err(error)) = core.blocking(move |core| core.sweeps.write(vault)).await {
+        tracing::warn!(%vault, %error, "the date of a sweep cannot be saved: its delay may last longer");
     }
     Some(())
 }
 
 /// The sweep that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
-/// newest ripe sweep. `None` if no settled quorum agrees.
+/// newest sweep that most of them call ripe. `None` if no settled quorum agrees.
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
     let answers = history::ask_replicas(core, view, vault).await;
-    let ripe = ripe_by(answers.iter().map(|answer| answer.ripe), list.quorum());
+    let mut ripe = Vec::from_iter(answers.iter().filter_map(|answer| answer.ripe));
+    ripe.sort_unstable();
+    let ripe = ripe.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
     let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
@@ -234,6 +245,20 @@ async fn one_shard(
     let header = SignedHeader::decode(header).ok().filter(|header| header.id() == stripe)?;
     let sound = header.shards.get(index).is_some_and(|hash| Digest::of(&shard) == *hash);
     sound.then_some((header, index, shard))
+}
+
+/// Takes a device's hint of a sweep, and tells this node's progress.
+pub(crate) async fn follow_sweep(
+    core: &Arc<Core>,
+    vault: VaultId,
+    number: u64,
+) -> Result<wire::FollowSweepReply, wire::Error> {
+    core.sweeps.tell(vault, number);
+    let progress = core.blocking(move |core| core.sweeps.progress(&vault)).await;
+    let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
+    let delay = core.membership.view().table.charter(&vault).map(|charter| charter.delay).unwrap_or_default();
+    let now = core.stamp();
+    Ok(wire::FollowSweepReply { waits_s: core.sweeps.with(&vault, |it| it.left(delay, now)).as_secs(), ..progress })
 }
 
 /// Fails if a device names a sweep that its vault has not reached, according to a settled quorum of head replicas. They

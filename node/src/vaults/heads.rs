@@ -17,7 +17,8 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, NodeId, VaultId};
-use potluck_proto::replica::{Heard, RefusedHead, Replica, ReplicaList, Settling};
+use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
+use potluck_proto::replica::{Heard, RefusedHead, Replica, ReplicaList, Settling, dated};
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -40,6 +41,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Timeout for a vault's history, which has up to 256 KiB.
+const HISTORY_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Most exchanges of one vault's heads at once.
 const EXCHANGES: usize = 32;
@@ -421,10 +425,10 @@ impl Heads {
             return None;
         }
         let slot = self.slot(view, &vault).ok()?;
-        let (settled, list) = {
+        let (settled, list, has_heads) = {
             let mut replica = slot.lock().await;
             Self::follow(view, &vault, &mut replica);
-            (replica.settled(), replica.list().clone())
+            (replica.settled(), replica.list().clone(), !replica.heads().is_empty())
         };
         // The quorum that has settled this replica may lack the only node that knows its folder to be an older copy.
         let is_unmet = |node: NodeId| node != view.me && view.is_up(&node) && !self.met.lock().contains(&node);
@@ -432,7 +436,9 @@ impl Heads {
         // Any request creates a replica, but only nodes on the list need to keep theirs fresh. So does a leaving node:
         // its shards count as spare, and are worth nothing without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
-        if !settled || (is_due && (list.contains(&view.me) || is_leaving)) {
+        // And so does a former replica that new machines have pushed off the list.
+        let stands_by = || has_heads && view.has_elders() && list.members().any(|node| !view.is_vetted(&node));
+        if !settled || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
             self.settle(endpoint, view, vault, &slot).await;
         }
         let replica = slot.lock().await;
@@ -500,6 +506,13 @@ impl Heads {
                 ask.extend(view.others_up());
             }
         }
+        // A leaving node waits until its successors are settled, so they have its history by then.
+        if before.past().iter().any(|list| !list.contains(&view.me)) {
+            let is_through = |unheard| before.settling(view.me, &answers, |node| view.gone(node), unheard);
+            if !matches!(is_through(0), Settling::Missing { .. }) {
+                self.fetch_history(endpoint, view, vault, answers.keys().copied()).await;
+            }
+        }
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
         let mut replica = slot.lock().await;
         let must_hear = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
@@ -525,6 +538,28 @@ impl Heads {
         {
             *replica = changed;
         }
+    }
+
+    /// Adopts what these nodes know of the time before this one was a replica.
+    async fn fetch_history(
+        &self,
+        endpoint: &Endpoint,
+        view: &View,
+        vault: VaultId,
+        nodes: impl Iterator<Item = NodeId>,
+    ) {
+        let call =
+            wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), history: true, ..Default::default() };
+        let ask = async |peer| match endpoint
+            .call(&peer, request::Kind::ReadHeads(call.clone()), Vec::new(), HISTORY_DEADLINE)
+            .await
+        {
+            Ok((reply::Kind::Heads(reply), _)) if !reply.history.is_empty() => Some(reply.history),
+            _ => None,
+        };
+        let asked = Vec::from_iter(nodes.filter_map(|node| view.peer(&node)).take(HEAD_REPLICAS_LIMIT).map(ask));
+        let told = Vec::from_iter(futures_util::future::join_all(asked).await.into_iter().flatten());
+        self.history.adopt(vault, dated(told, |head| self.genuine(view, &vault, &[head]).pop()));
     }
 
     /// Exchanges heads with those of `nodes` that are up, and returns their answers.

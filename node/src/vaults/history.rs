@@ -1,7 +1,6 @@
-//! The earlier heads of the vaults that this node replicates. They lead to what a device has deleted since, and they
-//! tell when a sweep has outlasted its vault's delay.
+//! The earlier heads of the vaults that this node replicates. They lead to what a device has deleted since.
 //!
-//! The history is saved once a minute, not with each commit. A crash thins it, and can only lengthen a delay.
+//! The history is saved once a minute, not with each commit. A crash thins it.
 
 pub(crate) mod timeline;
 
@@ -10,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use potluck_proto::durable;
-use potluck_proto::head::HeadSet;
+use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
 
@@ -43,6 +42,11 @@ impl History {
         let mut timelines = self.timelines.lock();
         let new = heads.iter().filter(|head| timelines.entry(head.vault()).or_default().note(head, now_ms));
         self.unsaved.lock().extend(new.map(|head| head.vault()));
+    }
+
+    pub(crate) fn adopt(&self, vault: VaultId, heads: Vec<(u64, SignedHead)>) {
+        self.timelines.lock().entry(vault).or_default().adopt(heads);
+        self.unsaved.lock().insert(vault);
     }
 
     pub(crate) fn with<T: Default>(&self, vault: &VaultId, read: impl FnOnce(&Timeline) -> T) -> T {

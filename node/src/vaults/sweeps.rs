@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use potluck_proto::clocks::Stamp;
 use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sweep::Sweep;
@@ -52,6 +53,17 @@ impl State {
         self.fate(header, touched) == Fate::Condemned
     }
 
+    /// The sweep and the mark of a stripe that only its vault's delay keeps.
+    fn waiting(&self, stripe: &StripeId, held: &[Held]) -> Option<(&Followed, u64)> {
+        let held = held.iter().max_by_key(|held| held.touched)?;
+        let (_, own) = self.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault)?;
+        match own.fate(stripe, held.touched) {
+            Fate::Needed => None,
+            Fate::Waiting(mark) => Some((own, mark)),
+            Fate::Condemned => Some((own, held.touched)),
+        }
+    }
+
     fn fate(&self, header: &SignedHeader, touched: u64) -> Fate {
         match self.followed.get(&header.vault) {
             _ if self.ended.contains(&header.vault) => Fate::Condemned,
@@ -80,7 +92,7 @@ impl Sweeps {
             match store
                 .kept(Kind::Sweep, vault.0)
                 .map_err(|error| error.to_string())
-                .and_then(|kept| Followed::decode(&kept))
+                .and_then(|kept| Followed::decode(&kept).map_err(|error| error.to_string()))
             {
                 Ok(followed) => state.followed.entry(vault).or_insert(followed).done &= done,
                 Err(error) => tracing::warn!(%vault, error, "a sweep on disk cannot be read: fetching it again"),
@@ -134,10 +146,15 @@ impl Sweeps {
 
     /// Whether only its vault's delay keeps a stripe with these local shards.
     pub(crate) fn is_waiting(&self, stripe: &StripeId, held: &[Held]) -> bool {
-        let Some(held) = held.iter().max_by_key(|held| held.touched) else { return false };
+        self.state.lock().waiting(stripe, held).is_some()
+    }
+
+    /// Whether a stripe is to be neither repaired nor moved: it is condemned here, or only kept while most other nodes
+    /// have condemned it.
+    pub(crate) fn is_given_up(&self, stripe: &StripeId, held: &[Held]) -> bool {
         let state = self.state.lock();
-        let own = state.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault);
-        own.is_some_and(|(_, followed)| followed.fate(stripe, held.touched) != Fate::Needed)
+        state.condemned.contains_key(stripe)
+            || state.waiting(stripe, held).is_some_and(|(followed, mark)| mark < followed.ripe_elsewhere)
     }
 
     /// Takes a hint that a sweep with this number exists, or is ripe.
@@ -164,7 +181,7 @@ impl Sweeps {
             return wire::FollowSweepReply { shards, bytes, ..wire::FollowSweepReply::default() };
         };
         let list = Bytes::copy_from_slice(list.as_bytes());
-        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list, ripe, waiting }
+        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list, ripe, waiting, waits_s: 0 }
     }
 
     /// Replaces the set of ended vaults, whose stripes are all condemned.
@@ -311,9 +328,9 @@ impl Sweeps {
         followed.map(|followed| followed.applied(waiting)).is_some()
     }
 
-    /// Notes the newest of a vault's sweeps that has outlasted its delay.
-    pub(crate) fn ripen(&self, vault: VaultId, ripe: u64) {
-        self.state.lock().followed.entry(vault).and_modify(|followed| followed.ripen(ripe));
+    /// Reads or changes a vault's followed sweep.
+    pub(crate) fn with<T: Default>(&self, vault: &VaultId, act: impl FnOnce(&mut Followed) -> T) -> T {
+        self.state.lock().followed.get_mut(vault).map(act).unwrap_or_default()
     }
 
     /// Saves a vault's followed sweep. Blocks on the disk.
@@ -333,14 +350,14 @@ impl Sweeps {
     }
 
     /// Starts to follow a sweep, if it is new.
-    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, ripe: u64) {
+    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, now: Stamp) {
         let is_news = self.is_news(&vault, (sweep.number(), list));
         let mut state = self.state.lock();
         if is_news {
             tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.
             state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
-            let followed = Followed::after(state.followed.get(&vault), list, sweep, ripe);
+            let followed = Followed::after(state.followed.get(&vault), list, sweep, now);
             state.followed.insert(vault, followed);
         }
     }

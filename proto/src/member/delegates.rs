@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{MemberTable, SignedRecord};
+use super::{MemberTable, SignedRecord, Standing};
 use crate::cert::{MemberCert, VaultCert};
 use crate::decree::Subject;
 use crate::id::{NodeId, VaultId};
@@ -52,6 +52,29 @@ impl MemberTable {
     #[must_use]
     pub fn voids(&self, cert: &MemberCert) -> bool {
         !self.upholds(cert.mandate()) && !self.mandates.contains_key(&(cert.node(), true))
+    }
+
+    /// Whether the cluster's key has vouched for this very node. The endorsements of a dismissal have the number 0, and
+    /// do not count: they name whomever the delegate has admitted.
+    #[must_use]
+    pub fn confirms(&self, node: &NodeId) -> bool {
+        self.record(node).is_some_and(|record| record.cert.mandate().is_none())
+            || self.newest_mandate(node).is_some()
+            || self.mandates.get(&(*node, true)).is_some_and(|endorsement| endorsement.number() > 0)
+    }
+
+    /// The entry by which it does so.
+    #[must_use]
+    pub fn confirmation(cluster: &SecretKey, node: NodeId) -> wire::Table {
+        let mandates = vec![Mandate::issue(cluster, node, 1, Says::Endorsed).as_bytes().clone()];
+        wire::Table { mandates, ..Default::default() }
+    }
+
+    /// The nodes that a delegate has admitted, and that have neither left nor been evicted.
+    pub fn admitted_by(&self, delegate: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+        let own = self.records().filter(move |record| record.cert.mandate().map(Mandate::node) == Some(delegate));
+        own.map(SignedRecord::node)
+            .filter(|node| matches!(self.standing(node), Some(Standing::Member | Standing::Lost)))
     }
 
     /// The certificate of a vault that has only a dismissed delegate's.

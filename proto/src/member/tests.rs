@@ -257,6 +257,20 @@ fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
 }
 
 #[test]
+fn a_delegate_lowers_no_quota() {
+    let mut table = empty();
+    table.merge(&table.delegation(&cluster(), node(2).public().into()));
+    let (mandate, vault) = (table.mandate(&node(2).public().into()).cloned().unwrap(), node(3).public().into());
+    let quotas = [500, 1, 0, 900].map(|quota| {
+        let issuer = crate::cert::Issuer { key: &node(2), mandate: Some(&mandate) };
+        let issued_ms = table.vault(&vault).map_or(0, |old| old.issued_ms() + 1);
+        table.add_vault(VaultCert::issue(issuer, vault, quota, issued_ms));
+        table.vault(&vault).unwrap().quota()
+    });
+    assert_eq!(quotas, [500, 500, 0, 0]);
+}
+
+#[test]
 fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
     let (mut founder, delegate) = (empty(), NodeId::from(node(2).public()));
     let delegation = founder.delegation(&cluster(), delegate);

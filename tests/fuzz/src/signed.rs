@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use potluck_proto::blocks::BlockTree;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
-use potluck_proto::charter::Charter;
+use potluck_proto::charter::{Charter, Promise};
 use potluck_proto::decree::Decree;
 use potluck_proto::ending::Ending;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
 use potluck_proto::invite::{Claim, Invitation};
 use potluck_proto::mandate::Mandate;
-use potluck_proto::member::{SignedRecord, Statement};
+use potluck_proto::member::{Arrivals, SignedRecord, Statement};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::vote::Vote;
@@ -38,6 +38,8 @@ pub fn run(data: &[u8]) {
     if let Ok(charter) = Charter::decode(data) {
         assert_eq!(charter.as_bytes(), data);
     }
+    let _ = Promise::decode(&owned);
+    let _ = Arrivals::decode(data);
     let _ = Ending::decode(data);
     let _ = SignedWhereabouts::decode(data);
     let _ = SignedHead::decode(owned.clone());

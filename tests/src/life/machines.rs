@@ -36,12 +36,14 @@ pub(super) struct Machine {
     pub(super) fate: Fate,
     pub(super) is_full: bool,
     pub(super) is_paused: bool,
+    /// A thief has stolen it, or has invited it.
+    pub(super) is_thiefs: bool,
     image: Option<Copied>,
 }
 
 impl Machine {
     fn new(zone: usize, is_open: bool) -> Self {
-        Self { zone, is_open, fate: Fate::Member, is_full: false, is_paused: false, image: None }
+        Self { zone, is_open, fate: Fate::Member, is_full: false, is_paused: false, is_thiefs: false, image: None }
     }
 
     pub(super) fn exists(&self) -> bool {
@@ -117,6 +119,14 @@ impl Machines {
             self.cluster.network.set_way(self.cluster.ip(number), self.cluster.ip(FOUNDER), NetConfig::perfect());
         }
         self.cluster.offer(number, newcomer.capacity);
+        self.cluster.start(number).await
+    }
+
+    /// Adds a large machine by a delegate's invite.
+    pub(super) async fn smuggle_in(&mut self, delegate: usize) -> anyhow::Result<()> {
+        let number = self.cluster.admit_by(delegate, self.all.len()).await?;
+        self.all.push(Machine { is_thiefs: true, ..Machine::new(number, true) });
+        self.cluster.offer(number, 4 << 30);
         self.cluster.start(number).await
     }
 

@@ -119,6 +119,21 @@ impl Oracle {
         all.into_iter().reduce(|one, other| one.start.max(other.start)..one.end.min(other.end))
     }
 
+    /// Faults if a stripe that can be read needs a thief's machine for that.
+    pub(super) fn do_without_the_thief(&mut self, machines: &Machines) {
+        self.look(machines);
+        let readable = Vec::from_iter(self.disks.stripes.values().filter(|stripe| stripe.spare(Count::Kept) >= 0));
+        let needs_thief = |stripe: &&&disks::Stripe| {
+            let honest = stripe.holders(Count::Kept).into_iter().filter(|(number, _)| !machines.all[*number].is_thiefs);
+            (honest.fold(0, |all, (_, indices)| all | indices).count_ones() as usize) < stripe.header.scheme.k()
+        };
+        let told = |it: &&disks::Stripe| (it.header.scheme, it.header.created_ms, it.holders(Count::Kept));
+        let (weak, all) = (Vec::from_iter(readable.iter().filter(needs_thief).map(told)), readable.len());
+        if !weak.is_empty() || all == 0 {
+            self.fault("a thief's machines are relied on", format!("of {all} stripes by {weak:?}"));
+        }
+    }
+
     /// Whether any machine has lost all that it had, or was taken to have.
     pub(super) fn has_lost_disks(&self) -> bool {
         self.has_given_up || self.tally.blows.keys().any(|blow| matches!(blow, Blow::Wipe | Blow::Revert | Blow::Die))

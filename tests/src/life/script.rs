@@ -57,6 +57,12 @@ pub enum Event {
     Lock(usize),
     /// That member's laptop does all the harm that it may. Days later the owner locks it out.
     Theft(usize),
+    /// The machine with this number is stolen while it may invite, and admits a majority of large machines.
+    Overrun(usize),
+    /// The thief's machines stop for ever. The others must have enough of every stripe.
+    Abandon,
+    /// A minority of the nodes' clocks goes two days back.
+    SlowClocks,
     /// Sleeping machines wake, and full disks get room.
     Morning,
     /// Somebody asks whether the data is safe.
@@ -145,6 +151,8 @@ pub enum Whom {
     Holders(usize),
     /// The founder's house.
     Zone,
+    /// Those that a thief has stolen or invited.
+    Thiefs,
 }
 
 /// What happens to a machine.
@@ -239,9 +247,37 @@ impl Script {
             [Act::Backup(Role::Nightly, false), Act::Put, Act::Add(Role::Laptop)].map(|act| Event::Member(0, act));
         let day = [backup, put, Event::Leap(DAY), Event::Calm];
         let weeks = [Event::Leap(9 * DAY), Event::Calm].repeat(3);
-        for event in
-            [&[Event::Enrol, laptop][..], &day, &[Event::Lock(0)], &day, &day, &[Event::Theft(0)], &day, &weeks]
-                .concat()
+        for event in [
+            &[Event::Enrol, laptop][..],
+            &day,
+            &[Event::Lock(0)],
+            &day,
+            &day,
+            &[Event::SlowClocks, Event::Theft(0)],
+            &day,
+            &weeks,
+        ]
+        .concat()
+        {
+            draw.idle(5.0, event);
+        }
+        Self { seed, slow_repair: false, steps: draw.steps }
+    }
+
+    /// Some nights before and after a stolen `inviter` has admitted a majority, which then vanishes.
+    #[must_use]
+    pub fn overrun(seed: u64, inviter: usize) -> Self {
+        let mut draw = Draw::new(seed);
+        for _ in 0..draw.rng.random_range(2..5) {
+            draw.idle(2.0, Event::Join(Newcomer { capacity: 1 << 30, shares_zone: false, router: None }));
+        }
+        let [backup, put, prune] =
+            [Act::Backup(Role::Nightly, false), Act::Put, Act::Prune].map(|act| Event::Member(0, act));
+        let day = [backup, put, Event::Leap(DAY), Event::Calm];
+        // Without vetting, the older machines have dropped their copies by then.
+        let weeks = [Event::Leap(DAY), Event::Calm, Event::Leap(8 * DAY), Event::Calm, prune];
+        let (before, after) = ([Event::Calm, Event::Overrun(inviter), Event::Calm], [Event::Abandon, Event::Calm]);
+        for event in [&[Event::Enrol][..], &day, &day, &before, &day, &weeks, &day, &after, &[Event::Morning]].concat()
         {
             draw.idle(5.0, event);
         }

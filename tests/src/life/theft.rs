@@ -1,4 +1,4 @@
-//! Locked vaults, and a device that uses every right that it has against its own.
+//! Locked vaults, a device that uses every right that it has against its own, and a stolen machine that invites.
 
 use std::fs;
 use std::time::Duration;
@@ -9,9 +9,10 @@ use potluck::session::Home;
 use rand::rngs::StdRng;
 
 use super::Life;
+use super::machines::FOUNDER;
 use super::members::text;
 use super::processes::{field, objects};
-use super::script::{Event, Role};
+use super::script::{Blow, Event, Role, Whom};
 use crate::sim;
 
 /// Short enough for prunes to ripen within a life.
@@ -20,7 +21,34 @@ const DELAY: &str = "10d";
 /// How long the thief goes unnoticed: longer than the trash would keep anything.
 const UNNOTICED_DAYS: usize = 9;
 
+/// How many machines a thief invites. They are a majority.
+const INVITED: usize = 5;
+
 impl Life {
+    /// A thief has a machine that may invite, but not the cluster's words.
+    pub(super) async fn overrun(&mut self, inviter: usize) -> anyhow::Result<()> {
+        self.machines.cluster.delegate(inviter).await?;
+        self.machines.all[inviter].is_thiefs = true;
+        for _ in 0..INVITED {
+            self.machines.smuggle_in(inviter).await?;
+            self.stir();
+        }
+        Ok(())
+    }
+
+    /// The thief's machines go with all that they hold. A life needs its founder, which only does not count.
+    pub(super) async fn abandon(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
+        self.oracle.do_without_the_thief(&self.machines);
+        self.machines.all[FOUNDER].is_thiefs = false;
+        self.strike(Whom::Thiefs, Blow::Die, rng).await
+    }
+
+    /// Sets the clocks of just under half of the machines back by two days.
+    pub(super) fn slow_clocks_down(&self) {
+        let count = self.machines.all.len();
+        (count / 2 + 1..count).for_each(|number| self.machines.cluster.set_clock(number, -2 * 86_400_000));
+    }
+
     /// Runs a command on the owner's machine, with the sheet at hand.
     pub(super) async fn run_with_words(&mut self, member: usize, words: &[&str]) -> anyhow::Result<Exit> {
         let (owner, sheet) = (self.members[member].devices[&Role::Owner].clone(), text(&self.members[member].sheet));

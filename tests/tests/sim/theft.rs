@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use potluck::session::{Session, SessionError};
 use potluck::vault::commit::RootPointer;
 use potluck::vault::entry::Content;
@@ -13,6 +14,7 @@ use potluck::vault::seal::Opener;
 use potluck::vault::sheet::RecoverySheet;
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::deletions::LargeDeletion;
+use potluck_engine::tasks::housekeeping::{Chores, Housekeeping};
 use potluck_engine::tasks::theft::{LockedOut, Theft};
 use potluck_node::config::Settings;
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
@@ -25,7 +27,9 @@ use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
-use potluck_tests::vaults::{compare, create, newest, noise, prune, read, remove, store, swept, try_store, used};
+use potluck_tests::vaults::{
+    compare, create, have_settled, newest, noise, prune, read, remove, store, swept, try_store, used,
+};
 use tokio::time::sleep;
 
 use crate::{seconds, seed};
@@ -156,13 +160,12 @@ impl Scene {
 }
 
 #[test]
-fn deleted_data_is_counted_and_repaired_for_30_days_of_a_quorums_running_time() {
+fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
     play(async |mut scene| {
         let (vault, before_ms) = (scene.laptop.vault_id(), scene.laptop.now_ms());
         scene.delete_all().await;
         assert!(scene.laptop.on_nodes().await.unwrap() > 2 * PHOTOS);
         scene.cluster.set_clock(1, 10 * 365 * 86_400_000);
-        scene.age(&[1], 1000).await;
         scene.wait(29).await;
 
         let holders = |cluster: &SimCluster| {
@@ -180,6 +183,97 @@ fn deleted_data_is_counted_and_repaired_for_30_days_of_a_quorums_running_time() 
 
         scene.age(&holders(&scene.cluster), 1).await;
         assert!(holders(&scene.cluster).is_empty());
+    });
+}
+
+#[test]
+fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
+    play(async |mut scene| {
+        scene.delete_all().await;
+        let waits_s = async |scene: &Scene| scene.laptop.follow_sweep(0).await.iter().map(|it| it.waits_s).max();
+        for (day, running_days) in [(29, 3), (31, 1)] {
+            assert!(used(&scene.cluster) > 2 * PHOTOS);
+            ALL.iter().for_each(|number| scene.cluster.set_clock(*number, day * 86_400_000));
+            scene.wait(running_days).await;
+            scene.laptop.cluster().connect().await.unwrap();
+            assert_eq!(waits_s(&scene).await.map(|left| left.div_ceil(86_400)), Some((day < 30).into()));
+        }
+        assert!(used(&scene.cluster) < PHOTOS / 4);
+    });
+}
+
+#[test]
+fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
+    play(async |mut scene| {
+        let vault = scene.laptop.vault_id();
+        let late = ALL.into_iter().find(|it| scene.cluster.store(*it).owned(&vault) > PHOTOS / 2).unwrap();
+        let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != late));
+        remove(&scene.laptop, "photos").await;
+        scene.cluster.stop(late).await;
+        swept(&scene.laptop, prune(&scene.laptop).await, others.len()).await;
+        scene.age(&others, 20).await;
+        scene.cluster.start(late).await.unwrap();
+        scene.wait(0).await;
+        scene.wait(11).await;
+        assert!((PHOTOS / 2..PHOTOS).contains(&used(&scene.cluster)), "{}", used(&scene.cluster));
+        let status = scene.cluster.node(late).unwrap().core().status();
+        assert_eq!((status.stripes_at_risk, status.stripes_unreadable, status.stripes_degraded), (0, 0, 0));
+        scene.wait(20).await;
+        assert!(used(&scene.cluster) < PHOTOS / 4);
+    });
+}
+
+#[test]
+fn of_many_changes_of_the_charter_at_once_none_is_lost() {
+    play(async |mut scene| {
+        for round in 1..=5 {
+            let mut machines = Vec::new();
+            for number in 0..3 {
+                let Device { environment, folder, .. } = scene.cluster.device(10 * round as u64 + number).unwrap();
+                machines.push(Session::recover(&environment, folder, &scene.sheet, Protection::Bare).await.unwrap().0);
+            }
+            for locked in join_all(machines.iter().map(|machine| machine.lock(Protection::Bare))).await {
+                locked.unwrap();
+            }
+            sleep(seconds(120)).await;
+            let state = scene.laptop.state().await.unwrap();
+            assert_eq!(scene.laptop.devices(&state).await.unwrap().len(), 1 + 3 * round);
+        }
+    });
+}
+
+#[test]
+fn the_history_follows_the_data_to_new_machines() {
+    play(async |mut scene| {
+        let before_ms = scene.laptop.now_ms();
+        scene.delete_all().await;
+        scene.cluster.grow(10, 10).await.unwrap();
+        scene.cluster.until("all have settled", seconds(600), have_settled).await.unwrap();
+        for old in ALL {
+            let core = scene.cluster.node(old).unwrap().core().clone();
+            core.leave().await.unwrap();
+            scene.cluster.until("it has left", seconds(3600), |_| core.left()).await.unwrap();
+            scene.cluster.stop(old).await;
+            scene.laptop.cluster().connect().await.unwrap();
+        }
+        let then = scene.laptop.past().await.at(before_ms).await.unwrap();
+        assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
+    });
+}
+
+#[test]
+fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock() {
+    play(async |mut scene| {
+        const AHEAD: i64 = 100 * 86_400_000;
+        scene.cluster.set_clock(0, AHEAD);
+        let (mut environment, clock) = (scene.cluster.device(20).unwrap().environment, scene.cluster.clock());
+        environment.clock = std::sync::Arc::new(move || clock().saturating_add_signed(AHEAD));
+        let session = Session::open(&environment, scene.laptop.folder().clone(), None).await.unwrap();
+        let chores = Housekeeping { session: &session, made: &[], begun_ms: 0, keep: None, observer: &Unobserved };
+        let mut done = Chores::default();
+        chores.run(&mut done).await;
+        assert!(done.trouble().unwrap().contains("clock"));
+        assert_eq!(session.now_ms().abs_diff(scene.laptop.now_ms()) / 5000, 0);
     });
 }
 

@@ -22,6 +22,8 @@ pub enum Cause {
     Sheet,
     Thinning,
     Friend,
+    Joined,
+    Words,
 }
 
 impl Cause {
@@ -50,6 +52,8 @@ impl Cause {
             Self::Sheet => ("sheet", "your recovery sheet is out of date"),
             Self::Thinning => ("thinning", "deleted files will be kept for less than 90 days"),
             Self::Friend => ("friend", "a friend's backups have stopped"),
+            Self::Joined => ("joined", "a machine has joined"),
+            Self::Words => ("words", "do you still have your recovery sheet?"),
         }
     }
 }

@@ -8,6 +8,7 @@ use potluck_proto::verdict::Answer;
 use super::{Cause, DAY_MS, HOUR_MS, Hold, Journal, Outcome};
 use crate::human;
 use crate::tasks::housekeeping::{Chores, WARNING_DAYS};
+use crate::tasks::status::newcomers::Newcomer;
 use crate::tasks::status::{OVERDUE_MS, Status};
 
 /// A machine that wakes gets so long to catch up before its backup counts as overdue.
@@ -16,6 +17,12 @@ const CATCH_UP_MS: u64 = HOUR_MS;
 /// A friend who is away for less is only sleeping. While all are up, repair gets the shorter time.
 const SLEEP_MS: u64 = 4 * DAY_MS;
 const REPAIR_MS: u64 = 6 * HOUR_MS;
+
+/// For so long a machine's arrival is news.
+const NEWS_MS: u64 = 7 * DAY_MS;
+
+/// The time between two tests of the paper.
+const YEAR_MS: u64 = 365 * DAY_MS;
 
 const SEE: &str = "'potluck open' says more.";
 
@@ -103,6 +110,15 @@ impl Findings {
         found
     }
 
+    /// Adds that the member should find the paper, if its words were last shown a year ago.
+    pub fn add_paper(&mut self, journal: &Journal, checked_ms: Option<u64>, now_ms: u64) {
+        let text = "Without its 24 words, nobody can get your files back once this computer is gone. Find the paper, \
+                    and run 'potluck vault sheet --check'. If it is lost, 'potluck vault sheet --help' says what to do.";
+        let since_ms = checked_ms.unwrap_or(0).max(journal.since_ms);
+        // One day with a fast clock makes no year.
+        self.set(Cause::Words, DAY_MS, (now_ms.saturating_sub(since_ms) >= YEAR_MS).then(|| text.into()));
+    }
+
     /// Adds that the agent cannot write its own files, so no run can begin.
     pub fn add_full_disk(&mut self) {
         self.set(Cause::Failed, 0, Some("The disk of this machine is full or read-only. Make room on it.".into()));
@@ -116,6 +132,9 @@ impl Findings {
     /// Adds what the cluster and the vault say.
     pub fn add(&mut self, status: &Status) {
         let Some(reports) = &status.reports else { return };
+        let joined = Vec::from_iter(status.newcomers.iter().filter(|it| it.seen_ms + NEWS_MS > status.now_ms));
+        let text = Newcomer::text(&joined).map(|text| format!("New in your cluster: {text}"));
+        self.set_event(Cause::Joined, joined.first().map(|it| it.seen_ms), text);
         let (verdict, some_sleep) = (status.verdict_without_schedules(), reports.overview.stripes.silent > 0);
         let text = Vec::from_iter([verdict.text.clone()].into_iter().chain(verdict.advice.clone())).join(" ");
         let is_by_absence = some_sleep && verdict == status.answer_on_stored();

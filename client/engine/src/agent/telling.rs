@@ -65,14 +65,11 @@ impl Cause {
     /// A lesser cause may come and go, and is told no more often than its reminder. It does not hold back "all is
     /// well".
     fn is_lesser(self) -> bool {
-        matches!(
-            self,
-            Self::Room | Self::LeftOut | Self::Sheet | Self::Deleted | Self::Shrunk | Self::Thinning | Self::Friend
-        )
+        !matches!(self, Self::No | Self::Failed | Self::Overdue | Self::Careful | Self::Upkeep)
     }
 
     fn reminder_ms(self) -> u64 {
-        if matches!(self, Self::LeftOut | Self::Sheet) { 30 * DAY_MS } else { 7 * DAY_MS }
+        if matches!(self, Self::LeftOut | Self::Sheet | Self::Joined | Self::Words) { 30 * DAY_MS } else { 7 * DAY_MS }
     }
 }
 

@@ -17,7 +17,7 @@ use crate::vault::keys::{KEY_LEN, VaultSecret, WORD_COUNT};
 use crate::vault::token::DeviceToken;
 
 /// The lengths of the files that are searched, in bytes. A sheet with its QR code has about 4 KiB.
-pub(super) const SEARCHED: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
+pub(crate) const SEARCHED: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
 
 /// The first bytes of a file that tell whether it is worth searching.
 pub(super) const HEAD_LEN: usize = 256;
@@ -68,7 +68,7 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    pub(super) fn of(session: &Session) -> Self {
+    pub(crate) fn of(session: &Session) -> Self {
         Self { vault: session.vault_id(), cluster: session.cluster_id() }
     }
 

@@ -25,12 +25,14 @@ impl Clocks {
         }
     }
 
-    fn offsets(&self, now_ms: u64) -> Vec<i64> {
-        self.0.lock().values().map(|(time_ms, at)| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
+    fn offsets(&self, now_ms: u64, counts: impl Fn(&NodeId) -> bool) -> Vec<i64> {
+        let heard = self.0.lock();
+        let counted = heard.iter().filter(|(node, _)| counts(node));
+        counted.map(|(_, (time_ms, at))| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
     }
 
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
-        judge(self.offsets(now_ms))
+        judge(self.offsets(now_ms, |_| true))
     }
 }
 
@@ -42,15 +44,16 @@ impl Cluster {
         self.members().clocks.ahead_ms(now_ms)
     }
 
-    /// How many milliseconds `now_ms` is ahead of each clock that was heard.
+    /// How many milliseconds `now_ms` is ahead of each clock that was heard, and may be relied on.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
-        self.members().clocks.offsets(now_ms)
+        let relied_on = self.members().relied_on();
+        self.members().clocks.offsets(now_ms, |node| relied_on.contains(node))
     }
 
     /// Hears so many clocks anew, or as many as answer. What was heard before this machine slept is out of date.
     pub(crate) async fn hear_clocks(&self, count: usize) {
         self.members().clocks.0.lock().clear();
-        let up = self.members().view().up.into_iter().take(2 * count);
+        let up = self.members().relied_on().into_iter().take(2 * count);
         let asked = FuturesUnordered::from_iter(up.map(|node| self.exchange(node)));
         asked.filter(|answer| ready(answer.is_ok())).take(count).count().await;
     }

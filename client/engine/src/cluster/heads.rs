@@ -4,7 +4,7 @@
 //! back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked possibly stale and a
 //! write fails.
 
-mod charters;
+pub(crate) mod charters;
 mod history;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
-use potluck_proto::member::{MemberTable, TableSync};
+use potluck_proto::member::{Aged, MemberTable, TableSync};
 use potluck_proto::planner::Planner;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
@@ -125,6 +125,7 @@ struct State {
     ring: Arc<Ring>,
     /// The planner's scheme for this table, once it was asked for.
     planned: Option<Scheme>,
+    aged: Aged,
     /// Nodes reported up; empty until a node has reported.
     said_up: BTreeSet<NodeId>,
     /// When each failed node stops counting as away.
@@ -163,6 +164,7 @@ impl Members {
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
                 planned: None,
+                aged: Aged::default(),
                 said_up: BTreeSet::new(),
                 away: BTreeMap::new(),
                 heard: None,
@@ -229,11 +231,41 @@ impl Members {
         self.state.lock().peer(node)
     }
 
-    /// The scheme that the planner chooses for these members.
+    /// The scheme that the planner chooses for these members. While some are new, a stripe must be readable from the
+    /// others, even without the one that has invited them.
     #[must_use]
     pub fn planned(&self) -> Scheme {
-        let State { planned, table, .. } = &mut *self.state.lock();
-        *planned.get_or_insert_with(|| Planner::of(table).scheme())
+        let State { planned, table, aged, .. } = &mut *self.state.lock();
+        *planned.get_or_insert_with(|| {
+            let best = Planner::of(table).scheme();
+            aged.elders(table).and_then(|elders| Scheme::new(best.k().min(elders - 1), best.m()).ok()).unwrap_or(best)
+        })
+    }
+
+    pub(crate) fn set_aged(&self, aged: Aged) {
+        let mut state = self.state.lock();
+        if state.aged != aged {
+            (state.aged, state.planned) = (aged, None);
+        }
+    }
+
+    /// Whether a machine is no longer new.
+    pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
+        let state = self.state.lock();
+        state.aged.vets(&state.table, node)
+    }
+
+    /// Whether some machines are new, and the others can do without them.
+    pub(crate) fn has_elders(&self) -> bool {
+        let state = self.state.lock();
+        state.aged.elders(&state.table).is_some()
+    }
+
+    /// The members that are up, without the new ones if the others can do without them.
+    pub(crate) fn relied_on(&self) -> BTreeSet<NodeId> {
+        let (mut up, has_elders) = (self.view().up, self.has_elders());
+        up.retain(|node| !has_elders || self.is_vetted(node));
+        up
     }
 
     /// Whether a node is up, as far as is known.

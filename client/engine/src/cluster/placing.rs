@@ -4,6 +4,7 @@
 //! by the next node after the n-th. Each node gets one shard, so n stored shards are on n distinct nodes. With no spare
 //! left, the put waits for slow nodes but not for those that have been silent for long.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
@@ -64,6 +65,22 @@ pub(super) struct Placing {
     candidates: Vec<Candidate>,
     /// The duration of the slowest success.
     longest: Duration,
+}
+
+/// Puts `vetted` nodes that are ready in the place of other homes, until k + 1 shards go to such nodes. The stripe is
+/// then readable without the new machines and their inviter. A displaced home is a spare, and gets a copy later.
+pub(super) fn prefer_vetted(scheme: Scheme, walk: &mut Vec<(NodeId, bool)>, vetted: impl Iterator<Item = NodeId>) {
+    let (mut vetted, n) = (BTreeSet::from_iter(vetted), scheme.n().min(walk.len()));
+    let mut places = Vec::from_iter((0..n).filter(|at| !vetted.contains(&walk[*at].0)));
+    places.sort_by_key(|at| walk[*at].1);
+    places.truncate((scheme.k() + 1).saturating_sub(n - places.len()));
+    let mut spares = Vec::from_iter((0..walk.len()).filter(|at| vetted.remove(&walk[*at].0) && *at >= n));
+    // A flood of new machines may have pushed them off the walk.
+    for node in vetted.into_iter().take(places.len()) {
+        spares.push(walk.len());
+        walk.push((node, true));
+    }
+    places.into_iter().zip(spares).for_each(|(place, spare)| walk.swap(place, spare));
 }
 
 impl Placing {

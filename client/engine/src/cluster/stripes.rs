@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::Cluster;
 use super::calls::{LOOK, SILENT};
 use super::members::View;
-use super::placing::{Failure, Placing, Verdict};
+use super::placing::{Failure, Placing, Verdict, prefer_vetted};
 
 /// After this time plus the transfer time, a node counts as slow and another is asked too.
 const HEDGE: Duration = Duration::from_secs(5);
@@ -146,7 +146,11 @@ impl Cluster {
         }
         scheme::fits(scheme, view.ring.len())?;
 
-        let mut placing = Placing::new(scheme, candidates(&view, header));
+        let mut walk = candidates(&view, header);
+        if self.members().has_elders() {
+            prefer_vetted(scheme, &mut walk, ready(&view).copied().filter(|node| self.members().is_vetted(node)));
+        }
+        let mut placing = Placing::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), index: 0, sweep, enrolls, helped: false };
         let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing)).await;
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());

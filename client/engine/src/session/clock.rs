@@ -28,6 +28,10 @@ impl Clock {
         Self { own, told: OnceLock::new() }
     }
 
+    pub(super) fn own_ms(&self) -> u64 {
+        (self.own)()
+    }
+
     pub(super) fn now_ms(&self) -> u64 {
         self.told.get().map_or_else(&*self.own, |(ms, at)| ms.saturating_add(at.elapsed().as_millis() as u64))
     }
@@ -57,7 +61,7 @@ impl OwnClock {
 
 impl Session {
     fn offsets(&self) -> Vec<i64> {
-        self.cluster().clock_offsets((self.inner.clock.own)())
+        self.cluster().clock_offsets(self.inner.clock.own_ms())
     }
 
     /// Asks more nodes if one of those that have answered so far disagrees.
@@ -69,7 +73,7 @@ impl Session {
 
     /// Call this before anything is dated or deleted by its age.
     pub(crate) async fn check_clock(&self) -> OwnClock {
-        let (heard, up) = (self.offsets(), self.cluster().members().view().up.len());
+        let (heard, up) = (self.offsets(), self.cluster().members().relied_on().len());
         if heard.len() < JUDGES.min(up) || heard.iter().any(is_far) {
             Box::pin(self.cluster().hear_clocks(JUDGES)).await;
         }

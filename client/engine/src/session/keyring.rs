@@ -3,11 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use potluck_proto::charter::Charter;
+use potluck_proto::head::SignedHead;
 use potluck_proto::key::SecretKey;
 use potluck_proto::sync::Mutex;
 
 use super::SessionError;
 use crate::cluster::Cluster;
+use crate::vault::commit::RootPointer;
+use crate::vault::epochs::LAST_EPOCH;
 use crate::vault::keyfile::DeviceSecrets;
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::roster::{Bearer, Roster};
@@ -40,6 +43,19 @@ impl Keyring {
             *opened = Some((charter.clone(), Arc::new(roster)));
         }
         Ok(opened.as_ref().map(|(_, roster)| roster.clone()))
+    }
+
+    /// With the words, takes the keys of the epochs that these heads name. They need no charter.
+    pub(super) fn reach(&self, heads: &[SignedHead]) {
+        for head in heads {
+            let epoch = RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest().epoch && *it <= LAST_EPOCH);
+            // A thief may name any epoch, and no other device would have the keys for what is then sealed in it.
+            if let Some((words, epoch)) = self.words.get().zip(epoch)
+                && RootPointer::open(&words.keys_until(epoch), &head.root).is_ok()
+            {
+                self.keys.learn(epoch, &words.epoch_seed(epoch));
+            }
+        }
     }
 
     /// The name of a revoked device that has this roster's keys.

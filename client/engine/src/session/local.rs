@@ -4,5 +4,7 @@ pub(super) mod catalog;
 pub(super) mod choices;
 pub(super) mod disk_cache;
 pub mod home;
+mod paper;
 pub(super) mod previews;
 mod shortcuts;
+mod vetting;

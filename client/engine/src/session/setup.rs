@@ -369,6 +369,7 @@ impl Session {
         if let Err(error) = self.inner.folder.set_members(&self.inner.cluster.members().table_bytes()) {
             tracing::warn!(%error, "cannot save the member table");
         }
+        self.vet_members();
     }
 
     /// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.

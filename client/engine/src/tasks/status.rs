@@ -8,6 +8,7 @@ pub(crate) mod club;
 mod computer;
 mod concerns;
 mod guard;
+pub(crate) mod newcomers;
 mod reports;
 mod waits;
 
@@ -26,6 +27,7 @@ use self::concerns::Nightly;
 pub(crate) use self::concerns::OVERDUE_MS;
 pub use self::concerns::{Concern, ScheduledBackup};
 pub use self::guard::Guarded;
+use self::newcomers::Newcomer;
 pub use self::reports::Reports;
 use super::housekeeping::Chores;
 use super::{Observer, TaskError, waiting};
@@ -89,6 +91,7 @@ pub struct Status {
     rolled_back: bool,
     pub(crate) is_sheet_stale: bool,
     pub(crate) club: Vec<club::Member>,
+    pub(crate) newcomers: Vec<Newcomer>,
 }
 
 impl Status {
@@ -97,7 +100,7 @@ impl Status {
         (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
         self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
         let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
-        (self.id, self.quota) = (Some(session.vault_id()), quota);
+        (self.id, self.quota, self.newcomers) = (Some(session.vault_id()), quota, Newcomer::all(session));
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
         let deadline = match verdict.answer {
             Answer::Careful if stripes.silent > 0 => RISK_READ_DEADLINE,
@@ -181,6 +184,12 @@ impl Status {
         all.extend(self.is_gateway_down.then(concerns::of_gateway));
         all.sort_by_key(|concern| concern.kind);
         all
+    }
+
+    /// The machines that are still being vetted, in a line.
+    #[must_use]
+    pub fn new_machines(&self) -> Option<String> {
+        Newcomer::text(&Vec::from_iter(self.newcomers.iter().filter(|it| !it.vetted)))
     }
 
     /// The answer to "is the data safe?", for this computer and this member's vault.
@@ -312,6 +321,7 @@ impl Serialize for Status {
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
             "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
             "club": self.club,
+            "new_machines": self.newcomers,
             "deleted_snapshots": self.forgotten,
             "guard": self.guard,
             "name": self.vault.as_ref().map(VaultFolder::name),

@@ -2,12 +2,15 @@
 //!
 //! It needs the vault's words. Each step can be repeated, so an interrupted run is finished by another.
 
+mod exposure;
+
 use std::collections::BTreeSet;
 
 use potluck_proto::cert::Rights;
 use potluck_proto::member::Standing;
 use serde::Serialize;
 
+pub use self::exposure::{Exposed, Exposure};
 use super::deletions::LargeDeletion;
 use super::{Observer, TaskError, waiting};
 use crate::session::{Device, Past, Session, SessionError, Undo, Undone};
@@ -30,6 +33,10 @@ pub struct LockedOut {
     pub epoch: u16,
     /// What came back; `None` if no node keeps a history.
     pub undone: Option<Undone>,
+    /// The snapshots that the history has and the vault still lacks; `None` if that cannot be told now.
+    pub still_missing: Option<u64>,
+    /// The large losses that are not undone, as they came before the time that was given.
+    pub still_lost: Vec<LargeDeletion>,
     /// There are signs that the stolen machine has the vault's secret. Nothing locks that out but a new vault.
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
@@ -78,7 +85,11 @@ impl<'a> Theft<'a> {
             BTreeSet::from_iter(self.devices.iter().map(|device| device.cert.device()).chain([session.device()]));
         let has_unlisted = past.moments().iter().any(|it| !it.is_guests() && !listed.contains(&it.device()));
         let is_stolen = |device: &&Device| revoked.contains(&device.name);
-        let was_locked = self.devices.iter().filter(is_stolen).any(|device| !device.is_nightly());
+        // A second run finds the stolen devices revoked.
+        let was_stolen = |it: &&Device| is_stolen(it) || (revoked.is_empty() && it.revoked && Self::suspects(it));
+        let was_locked = self.devices.iter().filter(was_stolen).any(|device| !device.is_nightly());
+        let left = waiting(observer, "the vault's history", left_undone(session)).await.ok();
+        let (still_missing, still_lost) = left.unzip();
         let table = session.cluster().members().table();
         let node = table.owner(&session.vault_id()).and_then(|owner| owner.node);
         let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
@@ -89,10 +100,17 @@ impl<'a> Theft<'a> {
             revoked,
             epoch: session.guard().epoch,
             undone,
+            still_missing,
+            still_lost: still_lost.unwrap_or_default(),
             secret_exposed: has_unlisted || !was_locked,
             node,
         })
     }
+}
+
+async fn left_undone(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
+    let (past, now) = (session.past().await, session.state().await?);
+    Ok((past.forgotten(&now).await?.len() as u64, LargeDeletion::find(session, &past, &now).await?))
 }
 
 async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<Undone, SessionError> {

@@ -186,6 +186,12 @@ impl RootPointer {
         Ok([&[version][..], &nonce, &epoch, &plain, &tag].concat())
     }
 
+    /// The epoch that a head's `root` claims, if that is not the first.
+    pub(crate) fn epoch(sealed: &[u8]) -> Option<u16> {
+        let number = sealed.strip_prefix(&[EPOCH_ROOT_VERSION])?.get(NONCE_LEN..)?.first_chunk()?;
+        Some(u16::from_le_bytes(*number))
+    }
+
     /// Reads a head's `root`.
     pub fn open(keys: &VaultKeys, sealed: &[u8]) -> Result<Self, VaultError> {
         let wrong = unreadable("a head's root pointer");

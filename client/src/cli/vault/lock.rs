@@ -12,6 +12,7 @@ use crate::cli::options::Options;
 use crate::cli::sheet::ask_for_paper;
 use crate::session::Session;
 use crate::tasks::status::Guarded;
+use crate::tasks::theft::Exposure;
 use crate::tasks::waiting;
 use crate::{ExitCode, human};
 
@@ -63,11 +64,22 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     }
     #[cfg(feature = "embedded")]
     crate::machine::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
-    tell(context, &session)?;
+    let exposure = search_for_words(context, &session).await;
+    tell(context, &session, Some(&exposure))?;
     screen.remark(
         "Copies of this machine's old key file still have the words. A founder also runs 'potluck node lock-key'.",
     )?;
     session.close().await;
+    Ok(ExitCode::Success)
+}
+
+pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
+    let (folder, words) = (context.folder()?, context.ask_words()?);
+    folder.check_words(&words, (context.environment.clock)())?;
+    match context.screen.json {
+        true => context.screen.object(&json!({ "checked": true }))?,
+        false => context.screen.line("These are the vault's words. Put the paper back, away from this computer.")?,
+    }
     Ok(ExitCode::Success)
 }
 
@@ -77,17 +89,46 @@ pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<
         context.unlock(&session)?;
         waiting(context.screen, "nodes to take the new delay", session.set_delay(delay)).await?;
     }
-    tell(context, &session)?;
+    tell(context, &session, None)?;
     session.close().await;
     Ok(ExitCode::Success)
 }
 
-fn tell(context: &Context<'_>, session: &Session) -> std::io::Result<()> {
+/// Warns of the files in the vault from which a locked machine could read the words.
+pub(super) async fn search_for_words(context: &Context<'_>, session: &Session) -> Exposure {
+    let screen = context.screen;
+    let found = waiting(screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+    let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
+    for file in &found.files {
+        let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
+        let present = file.present.then(|| "remove it with 'potluck rm'".to_string());
+        let steps = present.into_iter().chain((!ids.is_empty()).then(|| format!("run 'potluck forget {ids}'")));
+        screen.warn(format!(
+            "the vault has its 24 words in {}, where a thief with a locked machine can read them. To end that, {}",
+            file.path,
+            Vec::from_iter(steps).join(", and ")
+        ));
+    }
+    if !found.files.is_empty() {
+        screen.warn(
+            "then run 'potluck prune --now --max-unused 0', and lock again. First restore what only those snapshots \
+             have. To keep them all, move to new words instead: 'potluck vault move --help'",
+        );
+    } else if !found.complete {
+        screen.warn(
+            "not all files were searched for the words. If you have ever backed your sheet up, use 'potluck find'",
+        );
+    }
+    found
+}
+
+fn tell(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {
     let (screen, guard) = (context.screen, Guarded::of(session));
     let Guarded { locked, epoch, delay_seconds, outdated, .. } = &guard;
     match screen.json {
-        true => screen
-            .object(&json!({ "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated })),
+        true => screen.object(&json!({
+            "locked": locked, "epoch": epoch, "delay_seconds": delay_seconds, "outdated": outdated, "words_in": exposure,
+        })),
         false => screen.line(format!("Vault {}: {}.", session.folder().name(), human::name(guard.text().as_bytes()))),
     }
 }

@@ -127,7 +127,8 @@ async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks
         None if asks => prompt::until(question, None, |answer| dates::parse(answer).map(Some))?,
         given => given,
     };
-    let out = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(NOT_OUT)?;
+    let mut out = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(NOT_OUT)?;
+    out.secret_exposed |= !super::lock::search_for_words(context, session).await.files.is_empty();
     if since.is_none() {
         context.screen.warn("without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck snapshots' \
              before you restore");
@@ -171,9 +172,27 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
     );
     match out.secret_exposed {
         true => screen.warn(format!(
-            "it seems that a machine of this vault was never locked. If that is the stolen one, {advice}"
+            "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen one, \
+             {advice}"
         )),
         false => screen.remark(format!("If the stolen machine is none of those, {advice}."))?,
     }
+    screen.remark(still_missing(out))?;
     Ok(code)
+}
+
+fn still_missing(out: &LockedOut) -> String {
+    let (Some(undone), Some(snapshots)) = (&out.undone, out.still_missing) else {
+        return "It is not known whether anything is still missing: run this again when more machines are up.".into();
+    };
+    let mut missing = Vec::from_iter(out.still_lost.iter().map(|large| large.text()));
+    missing
+        .extend((undone.unreadable > 0).then(|| format!("{} of the history", human::count(undone.unreadable, "part"))));
+    missing.extend((snapshots > 0).then(|| {
+        format!("{} from before that time, which 'potluck undelete' lists", human::count(snapshots, "snapshot"))
+    }));
+    match missing.is_empty() {
+        true => "Nothing that the history has is missing now.".into(),
+        false => format!("Still missing: {}.", missing.join("; ")),
+    }
 }

@@ -120,7 +120,7 @@ impl Survey<'_> {
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
-                for (stripe, held) in page.iter().filter(|(stripe, _)| !core.sweeps.has_condemned(stripe)) {
+                for (stripe, held) in page.iter().filter(|(stripe, held)| !core.sweeps.is_given_up(stripe, held)) {
                     ledger.note_live(&at, *stripe, held);
                     match is_trusted.then(|| inventoried(core, &at.view, *stripe, held)).flatten() {
                         Some(known) => ledger.triage(&at, known, is_full),
@@ -135,8 +135,10 @@ impl Survey<'_> {
             known.into_iter().for_each(|known| ledger.admit(&at, known, is_full));
         }
         self.work_agenda().await;
-        let counts =
-            self.ledger.end_pass(|stripe| !core.store.held(stripe).is_empty() && !core.sweeps.has_condemned(stripe));
+        let counts = self.ledger.end_pass(|stripe| {
+            let held = core.store.held(stripe);
+            !held.is_empty() && !core.sweeps.is_given_up(stripe, &held)
+        });
         Passed { counts, view: at.view, versions, had_unheard, at: at.now }
     }
 }

@@ -34,8 +34,8 @@ struct Entry {
     after_ms: u64,
     came_ms: u64,
     went_ms: u64,
-    /// The node's running time soon after it had both this head and the list of its sweep.
-    running_ms: u64,
+    /// The node's running time when a later sweep was ripe.
+    swept_ms: u64,
 }
 
 /// Heads in the order of their arrival.
@@ -53,16 +53,7 @@ impl Timeline {
             (last.went_ms, after_ms) = (last.went_ms.min(now_ms), last.came_ms);
         }
         let (sweep, is_guests, head) = (head.sweep, head.is_guests(), head.bytes().clone());
-        self.0.push(Entry {
-            head,
-            device,
-            sweep,
-            is_guests,
-            after_ms,
-            came_ms: now_ms,
-            went_ms: OPEN,
-            running_ms: OPEN,
-        });
+        self.0.push(Entry { head, device, sweep, is_guests, after_ms, came_ms: now_ms, went_ms: OPEN, swept_ms: OPEN });
         if self.bytes() > BUDGET {
             self.thin(now_ms);
         }
@@ -107,22 +98,25 @@ impl Timeline {
         is_kept
     }
 
-    /// Starts the delay of new heads up to the `followed` sweep, and drops those before one whose trash is `emptied`.
-    /// Returns whether anything has changed. If the running time was lost, the delays start anew.
-    pub(crate) fn advance(&mut self, running_ms: u64, followed: u64, emptied: u64) -> bool {
-        let before = self.0.len();
-        self.0.retain(|entry| entry.sweep >= emptied);
-        let mut has_changed = self.0.len() < before;
-        for entry in self.0.iter_mut().filter(|entry| entry.running_ms > running_ms && entry.sweep <= followed) {
-            (entry.running_ms, has_changed) = (running_ms, true);
-        }
+    /// Drops the heads that have been older than the `ripe` sweep for the `trash` time. Returns whether anything has
+    /// changed.
+    pub(crate) fn advance(&mut self, running_ms: u64, ripe: u64, trash: Duration) -> bool {
+        let mut has_changed = false;
+        self.0.retain_mut(|entry| {
+            let since_ms = if entry.sweep < ripe { entry.swept_ms.min(running_ms) } else { OPEN };
+            let stays = since_ms == OPEN || Duration::from_millis(running_ms - since_ms) < trash;
+            has_changed |= std::mem::replace(&mut entry.swept_ms, since_ms) != since_ms || !stays;
+            stays
+        });
         has_changed
     }
 
-    /// The newest sweep that an owner's head has named at least `delay` ago.
-    pub(crate) fn ripe(&self, delay: Duration, running_ms: u64) -> u64 {
-        let is_ripe = |entry: &&Entry| Duration::from_millis(running_ms.saturating_sub(entry.running_ms)) >= delay;
-        self.0.iter().filter(|entry| !entry.is_guests).filter(is_ripe).map(|entry| entry.sweep).max().unwrap_or(0)
+    /// Adds the heads of other nodes' histories. Of two times for one head, the earlier counts.
+    pub(crate) fn adopt(&mut self, mut heads: Vec<(u64, SignedHead)>) {
+        let own = std::mem::take(&mut self.0).into_iter();
+        heads.extend(own.filter_map(|entry| Some((entry.came_ms, SignedHead::decode(entry.head).ok()?))));
+        heads.sort_by_key(|(time_ms, _)| *time_ms);
+        heads.iter().for_each(|(time_ms, head)| _ = self.note(head, *time_ms));
     }
 
     pub(crate) fn to_wire(&self) -> Vec<wire::PastHead> {
@@ -134,7 +128,7 @@ impl Timeline {
         encoder.u16(VERSION);
         for entry in &self.0 {
             encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.sweep).u8(entry.is_guests.into());
-            encoder.u64(entry.after_ms).u64(entry.came_ms).u64(entry.went_ms).u64(entry.running_ms);
+            encoder.u64(entry.after_ms).u64(entry.came_ms).u64(entry.went_ms).u64(entry.swept_ms);
         }
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
     }
@@ -153,7 +147,7 @@ impl Timeline {
                 after_ms: decoder.u64("after")?,
                 came_ms: decoder.u64("came")?,
                 went_ms: decoder.u64("went")?,
-                running_ms: decoder.u64("running time")?,
+                swept_ms: decoder.u64("running time")?,
             });
         }
         Ok(Self(entries))
@@ -206,20 +200,18 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_ripens_in_running_time_and_then_ends_the_older_heads() {
-        let (mut timeline, delay) = (Timeline::default(), Duration::from_millis(HOUR));
-        timeline.note(&head(1, 0, 1), 0);
-        timeline.note(&head(2, 1, 1), 0);
-        assert_eq!(timeline.ripe(delay, 9 * HOUR), 0);
-        // Until the node has the list, nobody can see what it leaves out.
-        timeline.advance(0, 0, 0);
-        timeline.advance(9 * HOUR, 1, 0);
-        assert_eq!([timeline.ripe(delay, 10 * HOUR - 1), timeline.ripe(delay, 10 * HOUR)], [0, 1]);
+    fn a_newcomer_adopts_the_older_heads_and_keeps_them_until_the_trash_is_emptied() {
+        let (mut timeline, trash) = (Timeline::default(), Duration::from_millis(HOUR));
+        timeline.note(&head(2, 1, 1), 50);
+        timeline.adopt(vec![(10, head(1, 0, 1)), (20, head(2, 1, 1))]);
+        assert!(timeline.to_wire().iter().map(|past| past.time_ms).eq([10, 20]));
+        assert!(!timeline.advance(5 * HOUR, 0, trash));
+        assert!(timeline.advance(9 * HOUR, 1, trash) && !timeline.advance(10 * HOUR - 1, 1, trash));
 
         let mut bytes = timeline.encode();
         assert_eq!(Timeline::decode(&bytes).unwrap(), timeline);
         *bytes.last_mut().unwrap() ^= 1;
         assert!(Timeline::decode(&bytes).is_err());
-        assert!(timeline.advance(10 * HOUR, 1, 1) && timeline.0.len() == 1);
+        assert!(timeline.advance(10 * HOUR, 1, trash) && timeline.0.len() == 1);
     }
 }

@@ -2,19 +2,26 @@
 //!
 //! A stripe's *mark* is the newest sweep under which a state may have needed it: the greater of `born` and `touched`.
 //! A sweep that is the first to leave a stripe out raises its mark to the number before its own. The stripe is
-//! condemned once a later sweep than its mark is *ripe*: a quorum of replicas has known that sweep for the whole delay.
-//! Marks travel with repaired shards, and all nodes hear of ripeness together, so none keeps a date for a stripe.
+//! condemned once a later sweep than its mark is *ripe*: this node has followed that sweep for the whole delay. Marks
+//! travel with repaired shards, so a node keeps a date for each sweep, and none for a stripe.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use potluck_proto::id::{ID_LEN, StripeId};
+use potluck_proto::clocks::Stamp;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::StripeId;
 use potluck_proto::sweep::Sweep;
 
 /// The ripe sweep of a vault without a delay.
-pub(crate) const AT_ONCE: u64 = u64::MAX;
+const AT_ONCE: u64 = u64::MAX;
 
-/// Precedes the ripe sweep's number in a record.
+/// Precedes the ripe sweep's number in a record. Version 0.3 wrote the second, and no dates.
+const WAITS: &[u8; 8] = b"potwaits";
 const DELAYED: &[u8; 8] = b"potdelay";
+
+/// Most sweeps with a date of their own. Further ones wait as long as the newest.
+const DATED: usize = 512;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Followed {
@@ -26,6 +33,10 @@ pub(crate) struct Followed {
     /// Bytes of shards that only the delay kept when it was last applied.
     pub(crate) waiting: u64,
     ripe: u64,
+    /// The newest sweep that most other nodes call ripe. They would refuse what only it has condemned.
+    pub(crate) ripe_elsewhere: u64,
+    /// The later sweeps than the ripe one, and since when this node follows each.
+    dated: Vec<(u64, Stamp)>,
     /// Set until the marks are on disk.
     unmarked: Option<Unmarked>,
 }
@@ -48,13 +59,17 @@ pub(crate) enum Fate {
 
 impl Followed {
     /// Begins to follow a sweep after the `last` one.
-    pub(crate) fn after(last: Option<&Self>, list: StripeId, sweep: Sweep, ripe: u64) -> Self {
+    pub(crate) fn after(last: Option<&Self>, list: StripeId, sweep: Sweep, now: Stamp) -> Self {
         let applied = last.and_then(|last| last.unmarked.as_ref().map_or(Some(&last.sweep), |it| it.applied.as_ref()));
         // Another list under the same number must not profit from that number's age.
         let mark = sweep.number().saturating_sub(1).max(last.map_or(0, |last| last.sweep.number()));
-        let (unmarked, ripe) =
-            (Some(Unmarked { applied: applied.cloned(), mark }), last.map_or(0, Self::ripe).max(ripe));
-        Self { list, sweep: Arc::new(sweep), done: false, waiting: 0, ripe, unmarked }
+        let unmarked = Some(Unmarked { applied: applied.cloned(), mark });
+        let (ripe, ripe_elsewhere, mut dated) =
+            last.map(|last| (last.ripe(), last.ripe_elsewhere, last.dated.clone())).unwrap_or_default();
+        dated.retain(|(number, _)| *number < sweep.number());
+        dated.truncate(DATED - 1);
+        dated.push((sweep.number(), now));
+        Self { list, sweep: Arc::new(sweep), done: false, waiting: 0, ripe, ripe_elsewhere, dated, unmarked }
     }
 
     /// The newest sweep that need not wait.
@@ -67,10 +82,21 @@ impl Followed {
         self.ripe < self.sweep.number()
     }
 
-    pub(crate) fn ripen(&mut self, ripe: u64) {
-        if self.waits() && ripe > self.ripe {
+    /// Ends the wait of the sweeps that have outlasted the `delay`, or are `freed`. Returns whether a date has changed.
+    pub(crate) fn ripen(&mut self, delay: Duration, freed: u64, now: Stamp) -> bool {
+        let mended = self.dated.iter_mut().filter_map(|(_, since)| since.mend(now).then_some(())).count();
+        let lasted = self.dated.iter().filter(|(_, since)| since.has_lasted(delay, now)).map(|(number, _)| *number);
+        let ripe = if delay.is_zero() { AT_ONCE } else { lasted.fold(freed, u64::max).min(self.sweep.number()) };
+        if ripe > self.ripe {
             (self.ripe, self.done) = (ripe, false);
         }
+        self.dated.retain(|(number, _)| *number > self.ripe);
+        mended > 0
+    }
+
+    /// How long the newest sweep still waits.
+    pub(crate) fn left(&self, delay: Duration, now: Stamp) -> Duration {
+        self.dated.last().map_or(Duration::ZERO, |(_, since)| since.left(delay, now))
     }
 
     /// Names all that [`Self::fate`] depends on.
@@ -95,30 +121,39 @@ impl Followed {
 
     /// The record for the store, unless a restart from it would skip marks. Layout: FORMAT.md, "History".
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        let delay = if self.waits() { [*DELAYED, self.ripe.to_le_bytes()].concat() } else { Vec::new() };
-        let is_marked = self.unmarked.as_ref().is_none_or(|it| it.mark < self.ripe);
-        is_marked.then(|| [&self.list.0[..], &delay, &self.sweep.encode()].concat())
+        let mut encoder = Encoder::new();
+        encoder.raw(self.list.as_bytes());
+        if self.waits() {
+            encoder.raw(WAITS).u64(self.ripe).varint(self.dated.len() as u64);
+            self.dated.iter().for_each(|(number, since)| since.encode(encoder.u64(*number)));
+        }
+        encoder.raw(&self.sweep.encode());
+        self.unmarked.as_ref().is_none_or(|it| it.mark < self.ripe).then(|| encoder.into_bytes())
     }
 
-    pub(crate) fn decode(kept: &[u8]) -> Result<Self, String> {
-        let (list, rest) = kept.split_first_chunk::<ID_LEN>().ok_or("cut short")?;
-        let delayed = rest.strip_prefix(DELAYED).and_then(|rest| rest.split_first_chunk());
-        let (ripe, sweep) = delayed.map_or((AT_ONCE, rest), |(ripe, sweep)| (u64::from_le_bytes(*ripe), sweep));
-        let sweep = Arc::new(Sweep::decode(sweep).map_err(|error| error.to_string())?);
+    pub(crate) fn decode(kept: &[u8]) -> Result<Self, DecodeError> {
+        let (mut decoder, mut ripe, mut dated) = (Decoder::new(kept), AT_ONCE, Vec::new());
+        let list: StripeId = decoder.id("list")?;
+        let [has_dates, has_none] = [WAITS, DELAYED].map(|mark| kept[list.0.len()..].starts_with(mark));
+        if has_dates || has_none {
+            decoder.raw("mark", WAITS.len())?;
+            ripe = decoder.u64("ripe")?;
+        }
+        for _ in 0..if has_dates { decoder.count("dates", DATED)? } else { 0 } {
+            dated.push((decoder.u64("sweep")?, Stamp::decode(&mut decoder)?));
+        }
+        let sweep = Arc::new(Sweep::decode(decoder.raw("sweep", decoder.left())?)?);
+        // Its delay begins anew, once the date is mended.
+        dated.extend(has_none.then(|| (sweep.number(), Stamp { wall_ms: None, running_ms: u64::MAX })));
         // What waits is counted again.
-        Ok(Self { list: StripeId(*list), sweep, done: delayed.is_none(), waiting: 0, ripe, unmarked: None })
+        Ok(Self { list, sweep, done: ripe == AT_ONCE, waiting: 0, ripe, ripe_elsewhere: 0, dated, unmarked: None })
     }
-}
-
-/// The newest sweep that a quorum calls ripe. A replica that knows of no delay says `None`.
-pub(crate) fn ripe_by(replicas: impl Iterator<Item = Option<u64>>, quorum: usize) -> u64 {
-    let mut said: Vec<u64> = replicas.map(|ripe| ripe.unwrap_or(AT_ONCE)).collect();
-    said.sort_unstable();
-    said.into_iter().rev().nth(quorum.saturating_sub(1)).unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::id::ID_LEN;
+
     use super::*;
 
     const STRIPE: StripeId = StripeId([7; ID_LEN]);
@@ -126,12 +161,12 @@ mod tests {
     /// The model's delay, in steps of time.
     const DELAY: u64 = 2;
 
-    /// A device that sweeps as it likes, the replicas, and a node with one stripe.
+    /// A device that sweeps as it likes, and a node with one stripe.
     #[derive(Clone, Debug, Default)]
     struct World {
         now: u64,
-        /// Each sweep's number, whether it lists the stripe, and its time.
-        sweeps: Vec<(u64, bool, u64)>,
+        /// Each sweep's number, and whether it lists the stripe.
+        sweeps: Vec<(u64, bool)>,
         /// When a state could last use the stripe.
         needed: u64,
         followed: Option<Followed>,
@@ -141,7 +176,7 @@ mod tests {
 
     impl World {
         fn newest(&self) -> (u64, bool) {
-            self.sweeps.last().map_or((0, true), |(number, lists, _)| (*number, *lists))
+            self.sweeps.last().copied().unwrap_or((0, true))
         }
 
         fn sweep(&mut self, leap: u64, lists: bool) {
@@ -154,21 +189,18 @@ mod tests {
             if number + leap > 0 {
                 // A writer holds a stripe before it lists it again.
                 self.mark = if lists && !was_listed { number } else { self.mark };
-                self.sweeps.push((number + leap, lists, self.now));
+                self.sweeps.push((number + leap, lists));
             }
         }
 
         fn look(&mut self) {
-            let ripe = self.sweeps.iter().filter(|it| it.2 + DELAY <= self.now).map(|it| it.0).max().unwrap_or(0);
             let (list, (number, lists)) = (StripeId([self.sweeps.len() as u8; ID_LEN]), self.newest());
-            match &mut self.followed {
-                Some(followed) if followed.list == list => followed.ripen(ripe),
-                _ if number == 0 => {}
-                last => {
-                    *last =
-                        Some(Followed::after(last.as_ref(), list, Sweep::new(number, lists.then_some(&STRIPE)), ripe))
-                }
+            let now = Stamp { wall_ms: None, running_ms: self.now };
+            if number > 0 && self.followed.as_ref().is_none_or(|followed| followed.list != list) {
+                let sweep = Sweep::new(number, lists.then_some(&STRIPE));
+                self.followed = Some(Followed::after(self.followed.as_ref(), list, sweep, now));
             }
+            self.followed.iter_mut().for_each(|it| _ = it.ripen(Duration::from_millis(DELAY), 0, now));
         }
 
         fn apply(&mut self) {
@@ -193,6 +225,7 @@ mod tests {
             }
             if steps == 0 {
                 self.sweep(1, false);
+                self.look();
                 self.now += DELAY;
                 self.look();
                 return assert!(self.is_condemned(), "never: {self:?}");
@@ -217,9 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quorum_ends_a_delay() {
-        assert_eq!(ripe_by([None, Some(3), Some(2)].into_iter(), 2), 3);
-        assert_eq!(ripe_by([Some(9), Some(2)].into_iter(), 2), 2);
-        assert_eq!(ripe_by([None].into_iter(), 2), 0);
+    fn a_sweep_that_waited_in_version_0_3_waits_for_a_whole_delay() {
+        let record = [&STRIPE.0[..], DELAYED, &2_u64.to_le_bytes(), &Sweep::new(5, &[]).encode()].concat();
+        let mut followed = Followed::decode(&record).unwrap();
+        let ripe = [100, 109, 110].map(|running_ms| {
+            followed.ripen(Duration::from_millis(10), 0, Stamp { wall_ms: None, running_ms });
+            followed.ripe()
+        });
+        assert_eq!(ripe, [2, 2, 5]);
     }
 }

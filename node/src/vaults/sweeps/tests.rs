@@ -43,9 +43,10 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
     let store = open();
     let sweeps = Sweeps::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
-    sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]), followed::AT_ONCE);
+    sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]), Stamp::default());
+    sweeps.with(&vaults[0], |followed| followed.ripen(std::time::Duration::ZERO, 0, Stamp::default()));
     // The other sweep was applied long ago, and its vault has many newer stripes.
-    sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]), followed::AT_ONCE);
+    sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]), Stamp::default());
     sweeps.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
 
     let undone: BTreeSet<VaultId> = sweeps.following(true).into_keys().collect();

@@ -43,9 +43,7 @@ pub struct Past {
 }
 
 pub(in crate::session) async fn past(session: &Session) -> Past {
-    let (mut heads, ripe) = session.cluster().history(session.vault_id()).await;
-    let commits = |head: &SignedHead| head.vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
-    heads.sort_by_key(|(time_ms, head)| (*time_ms, commits(head)));
+    let (heads, ripe) = session.cluster().history(session.vault_id()).await;
     let mut next_ms = 0;
     let moments = heads.into_iter().map(|(time_ms, head)| {
         let time_ms = time_ms.max(next_ms);
@@ -96,6 +94,7 @@ impl Past {
 
     async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
         self.session.inner.keyring.follow()?;
+        self.session.inner.keyring.reach(&heads);
         let state = self.session.recalled(heads).await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, ..state })

@@ -193,7 +193,7 @@ impl Session {
         // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads(self.vault_id()).await;
-        self.follow_keys()?;
+        self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }
 
@@ -201,17 +201,18 @@ impl Session {
     pub(in crate::session) async fn read_heads_of_all(&self) -> Result<Heads, SessionError> {
         let seen = self.inner.folder.seen()?;
         let read = self.inner.cluster.read_heads_of_all(self.vault_id()).await;
-        self.follow_keys()?;
+        self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }
 
     /// A start without the cluster needs the new keys too.
-    fn follow_keys(&self) -> Result<(), SessionError> {
+    fn follow_keys(&self, heads: &[SignedHead]) -> Result<(), SessionError> {
         let before = self.inner.keys.newest().epoch;
         self.inner.keyring.follow()?;
         if self.inner.keys.newest().epoch != before {
             self.keep_members();
         }
+        self.inner.keyring.reach(heads);
         Ok(())
     }
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 use potluck_proto::cert::{Revocation, Rights};
 use potluck_proto::charter::{DEFAULT_DELAY, Terms};
 use potluck_proto::wire;
+use rand::RngExt;
 
+use crate::cluster::{Round, Vote};
 use crate::session::error::unless_lost;
 use crate::session::write::footing::QUORUM_WAIT;
 use crate::session::{Session, SessionError, VaultFolder};
@@ -17,7 +19,10 @@ use crate::vault::roster::Roster;
 use crate::vault::unwritable;
 
 /// Most attempts at a charter while another machine issues some too.
-const ATTEMPTS: u32 = 3;
+const ATTEMPTS: u32 = 8;
+
+/// The longest pause before the second attempt. It grows with each.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Precedes the name of a locked machine. No added device can have a colon in its name.
 const MACHINE: &str = "machine:";
@@ -114,42 +119,62 @@ impl Session {
         change: impl Fn(&mut Terms, &mut Roster),
     ) -> Result<(), SessionError> {
         let (words, members, vault) = (self.secret()?, self.cluster().members(), self.vault_id());
-        self.share_charter().await?;
-        for _ in 0..ATTEMPTS {
-            let (mut terms, mut roster) = match members.table().charter(&vault).zip(self.inner.keyring.follow()?) {
+        self.vote(Round::Share).await?;
+        let mut promised = 0;
+        for attempt in 0..ATTEMPTS {
+            tokio::time::sleep(PAUSE.mul_f64(self.inner.with_rng(|rng| rng.random::<f64>()) * f64::from(attempt)))
+                .await;
+            let base = members.table().charter(&vault).cloned();
+            let (mut terms, mut roster) = match base.as_ref().zip(self.inner.keyring.follow()?) {
                 Some((charter, roster)) => (Terms::clone(charter), Roster::clone(&roster)),
                 None => Box::pin(self.first_charter()).await?,
             };
             change(&mut terms, &mut roster);
-            let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
-            members.merge(&wire::Table { revocations: signed, ..Default::default() });
-            let is_new = terms.epoch == 0 || !revocations.is_empty() || self.inner.keyring.leak(&roster).is_some();
-            if is_new && terms.epoch >= LAST_EPOCH {
+            // Heads name a later epoch if its charter is lost. Nobody knows then who has its keys.
+            let known = self.inner.keys.newest().epoch;
+            let is_new =
+                terms.epoch < known.max(1) || !revocations.is_empty() || self.inner.keyring.leak(&roster).is_some();
+            terms.epoch = terms.epoch.max(known);
+            terms.succeed(promised, is_new);
+            if terms.epoch > LAST_EPOCH {
                 return Err(SessionError::NoEpochLeft);
             }
+            let promise = terms.promise(&words.signing());
+            let outbid = self.vote(Round::Reserve(&promise)).await?;
+            promised = promise.rank.max(outbid.unwrap_or(0));
+            if outbid.is_some() || members.table().charter(&vault) != base.as_ref() {
+                continue;
+            }
+            let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
+            members.merge(&wire::Table { revocations: signed, ..Default::default() });
             let table = members.table();
             for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(self.now_ms())) {
                 roster.holders.remove(&gone.device());
             }
-            (terms.number, terms.epoch) = (terms.number.saturating_add(1), terms.epoch + u16::from(is_new));
             terms.keys = roster.seal(words, terms.epoch);
             let charter = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
             members.merge(&wire::Table { charters: vec![charter.as_bytes().clone()], ..Default::default() });
             self.keep_members();
-            self.share_charter().await?;
-            if members.table().charter(&vault) == Some(&charter) {
-                return self.inner.keyring.follow().map(drop);
+            match self.vote(Round::Publish(&promise)).await? {
+                None if members.table().charter(&vault) == Some(&charter) => {
+                    return self.inner.keyring.follow().map(drop);
+                }
+                outbid => promised = promised.max(outbid.unwrap_or(0)),
             }
         }
         Err(SessionError::Contended { attempts: ATTEMPTS })
     }
 
-    async fn share_charter(&self) -> Result<(), SessionError> {
-        let is_shared = self.cluster().share_charter(self.vault_id()).await.map_err(SessionError::NoQuorum)?;
-        if is_shared { Ok(()) } else { Err(SessionError::OldNodes) }
+    /// Returns the rank by which another issuer has outbid this one, if one has.
+    async fn vote(&self, round: Round<'_>) -> Result<Option<u64>, SessionError> {
+        match self.cluster().vote_on_charter(self.vault_id(), round).await.map_err(SessionError::NoQuorum)? {
+            Vote::Carried => Ok(None),
+            Vote::Outbid(rank) => Ok(Some(rank)),
+            Vote::TooOld => Err(SessionError::OldNodes),
+        }
     }
 
-    /// What holds before there is a charter. Earlier prunes stay done.
+    /// What holds before there is a charter. Earlier prunes stay done, unless a lost charter may have delayed them.
     async fn first_charter(&self) -> Result<(Terms, Roster), SessionError> {
         let (words, heads, mut roster) = (self.secret()?, self.quorum(QUORUM_WAIT).await?, Roster::default());
         if let Some(rollback) = &heads.rollback {
@@ -162,8 +187,9 @@ impl Session {
                 roster.admit(words, &device.name, &key, device.cert);
             }
         }
-        let freed = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0);
-        Ok((Terms { freed, number: Terms::number_for(freed), ..Terms::default() }, roster))
+        let sweep = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0);
+        let freed = if self.inner.keys.newest().epoch == 0 { sweep } else { 0 };
+        Ok((Terms { freed, number: Terms::number_for(sweep), ..Terms::default() }, roster))
     }
 
     /// Commits, unless an owner's head needs an epoch already. A program without epochs then stops at that head, and

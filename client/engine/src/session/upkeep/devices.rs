@@ -205,7 +205,7 @@ pub(in crate::session) async fn retire_device(session: &Session, device: DeviceI
 }
 
 impl Session {
-    fn is_nightly(&self, device: DeviceId) -> bool {
+    pub(super) fn is_nightly(&self, device: DeviceId) -> bool {
         match self.inner.keyring.follow() {
             Ok(Some(roster)) => {
                 roster.devices.iter().any(|(name, it)| it.device() == device && name.starts_with(NIGHTLY))

@@ -128,6 +128,16 @@ impl Undoing<'_> {
         Ok(listed)
     }
 
+    /// Makes the owner's own those of these snapshots that a nightly device has made before it was stolen.
+    async fn vouch_for(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
+        for listed in before_theft {
+            if listed.by.is_some_and(|by| self.session.is_nightly(by)) && !self.session.owns(&listed) {
+                self.writer.enter(None, Some(listed.key), listed.snapshot.clipped()).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn snapshots(
         &mut self,
         past: &Past,
@@ -136,7 +146,11 @@ impl Undoing<'_> {
         now: &State,
     ) -> Result<(), SessionError> {
         let present = BTreeSet::from_iter(self.listed(now).await?.iter().map(ListedSnapshot::identity));
-        let old = BTreeSet::from_iter(self.listed(then).await?.iter().map(ListedSnapshot::identity));
+        let before = self.listed(then).await?;
+        let old = BTreeSet::from_iter(before.iter().map(ListedSnapshot::identity));
+        if self.is_rebased {
+            self.vouch_for(before).await?;
+        }
         let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
         let (table, mut gone) = (self.session.cluster().members().table(), BTreeSet::new());
         for state in states.iter().chain([now]) {

@@ -123,7 +123,11 @@ pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) 
 
 impl Session {
     /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
+    /// Old data stays where it is while machines are vetted.
     pub(crate) async fn room_to_recode(&self) -> u64 {
+        if self.cluster().members().has_elders() {
+            return 0;
+        }
         let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         let by_quota = quota.map(|quota| quota.room_to_recode(self.weakest_known(), scheme));

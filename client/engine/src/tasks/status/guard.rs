@@ -29,6 +29,8 @@ pub struct Guarded {
     pub outdated: Vec<String>,
     /// Bytes of shards that only the delay keeps, on the nodes that answer.
     pub waiting_bytes: u64,
+    /// When the last of them is freed, in milliseconds since 1970.
+    pub waiting_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
     /// A prune after this time, in milliseconds since 1970, has left out data that is in use.
@@ -55,8 +57,10 @@ impl Guarded {
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let misled = async {
             if self.delay_seconds > 0 {
-                self.waiting_bytes =
-                    session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+                let replies = session.follow_sweep(0).await;
+                self.waiting_bytes = replies.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+                let left_s = replies.iter().filter(|it| it.waiting > 0 && it.waits_s > 0).map(|it| it.waits_s).max();
+                self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
             if session.endangered(state).await? > 0 {
                 // Without the history, the advice undoes all that the nodes keep.
@@ -97,7 +101,8 @@ impl Guarded {
             _ => format!("the delay of {delay} does NOT hold until these are upgraded: {}", self.outdated.join(", ")),
         };
         if self.waiting_bytes > 0 {
-            text += &format!(" ({} on the nodes now)", human::size(self.waiting_bytes));
+            let until = self.waiting_until_ms.map(|ms| format!(", free again on {}", human::date(ms)));
+            text += &format!(" ({} on the nodes now{})", human::size(self.waiting_bytes), until.unwrap_or_default());
         }
         match self.locked {
             true => format!("this machine does not have the words; {text}"),

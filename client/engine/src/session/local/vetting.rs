@@ -1,0 +1,29 @@
+//! When this device has first seen each machine of the cluster. See [`Arrivals`].
+
+use potluck_proto::clocks::Stamp;
+use potluck_proto::member::{Arrivals, VETTING};
+
+use crate::session::Session;
+
+const FILE: &str = "arrivals";
+
+impl Session {
+    /// A damaged file begins anew, and all machines with it.
+    pub(crate) fn arrivals(&self) -> Arrivals {
+        let bytes = self.folder().read(FILE).ok().flatten();
+        bytes.and_then(|bytes| Arrivals::decode(&bytes).ok()).unwrap_or_default()
+    }
+
+    /// Notes the machines that are known now, and tells the cluster which are no longer new.
+    pub(in crate::session) fn vet_members(&self) {
+        // A device goes by its own calendar alone: most of the nodes may be the very ones in question.
+        let seen = Stamp { wall_ms: Some(self.inner.clock.own_ms()), running_ms: 0 };
+        let (mut arrivals, members) = (self.arrivals(), self.cluster().members());
+        if arrivals.follow(&members.table(), seen)
+            && let Err(error) = self.folder().replace(FILE, &arrivals.encode())
+        {
+            tracing::warn!(%error, "cannot save the list of arrivals");
+        }
+        members.set_aged(arrivals.aged_by(|since| since.left(VETTING, seen).is_zero()));
+    }
+}

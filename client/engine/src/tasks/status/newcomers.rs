@@ -1,0 +1,57 @@
+//! The machines that have joined lately, and who has admitted them.
+
+use potluck_proto::member::VETTING;
+use serde::Serialize;
+
+use crate::human;
+use crate::session::Session;
+
+/// A machine that this device has first seen within the last 30 days.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Newcomer {
+    name: String,
+    id: String,
+    /// The machine that has invited it; `None` if the cluster's key has.
+    admitted_by: Option<String>,
+    pub(crate) seen_ms: u64,
+    pub(crate) vetted: bool,
+}
+
+impl Newcomer {
+    /// The newest comes first.
+    pub(super) fn all(session: &Session) -> Vec<Self> {
+        let (members, arrivals) = (session.cluster().members(), session.arrivals());
+        let (table, since_ms) = (members.table(), session.now_ms().saturating_sub(VETTING.as_millis() as u64));
+        let mut lately = Vec::from_iter(table.members().filter_map(|record| {
+            Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
+        }));
+        lately.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
+        let name = |node| table.name(&node).map_or_else(|| node.short(), String::from);
+        Vec::from_iter(lately.into_iter().map(|(record, seen_ms)| Self {
+            name: name(record.node()),
+            id: record.node().short(),
+            admitted_by: record.cert.mandate().map(|mandate| name(mandate.node())),
+            seen_ms,
+            vetted: members.is_vetted(&record.node()),
+        }))
+    }
+
+    /// The first few in a sentence, and what to do about them. `None` if there are none.
+    pub(crate) fn text(all: &[&Self]) -> Option<String> {
+        const NAMED: usize = 5;
+        let one = |it: &&Self| {
+            let by = it.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
+            format!("{} ({}) on {}, admitted by {by}", human::name(it.name.as_bytes()), it.id, human::date(it.seen_ms))
+        };
+        let mut named = Vec::from_iter(all.iter().take(NAMED).map(one));
+        named.extend((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)));
+        let vetting = match all.iter().all(|it| it.vetted) {
+            true => "",
+            false => {
+                " For 30 days the older machines keep their copies, unless the founder runs 'potluck node confirm'."
+            }
+        };
+        let advice = "If nobody knows whose that is, the founder runs 'potluck node evict'.";
+        (!all.is_empty()).then(|| format!("{}. {advice}{vetting}", named.join("; ")))
+    }
+}

@@ -1,0 +1,97 @@
+//! `evict` and `confirm`: the cluster's words throw a machine out, or vouch for a new one.
+
+use std::io::{self, IsTerminal};
+use std::path::Path;
+
+use bytes::Bytes;
+use clap::Args;
+use potluck_proto::human::Span;
+use potluck_proto::id::NodeId;
+use potluck_proto::wire::admin;
+
+use super::which::Which;
+use super::{DONE, Operator, Own, StateArgs};
+use crate::config::Switch;
+use crate::identity;
+use crate::parts::system_clock;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// Options of `confirm`.
+#[derive(Debug, Args)]
+pub struct ConfirmArgs {
+    #[command(flatten)]
+    own: Own,
+    /// The machines' names, or the first digits of their ids. Ask their owners first whether they are theirs
+    #[arg(required = true)]
+    nodes: Vec<Which>,
+}
+
+fn state(node: NodeId) -> admin::State {
+    admin::State { node: Bytes::copy_from_slice(node.as_bytes()) }
+}
+
+pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
+    let (operator, mut nodes) = (Operator::connect(&args.own.data)?, Vec::new());
+    for which in &args.nodes {
+        nodes.push(operator.find(which).await?);
+    }
+    for node in nodes {
+        operator.admin(admin::Kind::Confirm(state(node))).await?;
+        say!("{} is confirmed. The others rely on it from now on.", node.short());
+    }
+    operator.close().await;
+    Ok(DONE)
+}
+
+/// The members that a node has admitted, the newest first, each with a line about it.
+async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
+    // Without the file, only the dates are missing.
+    let (table, arrivals) = (operator.members().await?, identity::arrivals(data).unwrap_or_default());
+    let (labels, me) = (table.labels(), NodeId::from(operator.peer.key));
+    let mut guests = Vec::from_iter(table.admitted_by(inviter).filter(|node| *node != me));
+    guests.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
+    let line = |node: NodeId| {
+        let age = arrivals.joined_ms(&node).map(|ms| match system_clock()().saturating_sub(ms) / DAY_MS {
+            0 => ", joined within a day".into(),
+            days => format!(", joined {} ago", Span(std::time::Duration::from_millis(days * DAY_MS))),
+        });
+        let label = labels.get(&node).map_or("", String::as_str);
+        (node, format!("{} {label}{}", node.short(), age.unwrap_or_default()))
+    };
+    Ok(guests.into_iter().map(line).collect())
+}
+
+fn agrees(question: &str) -> bool {
+    eprint!("{question} [y/N] ");
+    io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.parse() == Ok(Switch::On)))
+}
+
+pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
+    let (operator, data) = (Operator::connect(&args.own.data)?, &args.own.data);
+    let node = operator.find(&args.node).await?;
+    let admitted = guests(&operator, data, node).await?;
+    if !admitted.is_empty() {
+        let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));
+        say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());
+    }
+    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
+    let chosen = Vec::from_iter(admitted.iter().filter(|(_, line)| asks && agrees(&format!("Evict {line} too?"))));
+    // They go first: a delegate is dismissed only while most members answer.
+    for (guest, _) in chosen {
+        operator.admin(admin::Kind::Evict(state(*guest))).await?;
+        say!("{} is evicted.", guest.short());
+    }
+    let text = operator.admin(admin::Kind::Evict(state(node))).await?.text;
+    say!(
+        "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave it running, if \
+         you trust it, until 'potluck cluster status' says that all is safe.",
+        node.short()
+    );
+    let staying = Vec::from_iter(guests(&operator, data, node).await?.into_iter().map(|(guest, _)| guest.short()));
+    if !staying.is_empty() {
+        say!("Of those that it has admitted, these stay until 'potluck node evict NAME': {}.", staying.join(", "));
+    }
+    operator.close().await;
+    Ok(DONE)
+}

@@ -1,0 +1,42 @@
+//! Notes when this node has first seen each machine, and tells the view which are no longer new.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::durable;
+use potluck_proto::member::Arrivals;
+use tokio::sync::watch;
+
+use crate::core::Core;
+use crate::identity::ARRIVALS;
+
+/// Time between two looks. A machine that was not seen yet counts as new.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let read = core.blocking(|core| crate::identity::arrivals(&core.config.data)).await;
+    let mut arrivals = read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
+        tracing::warn!(%error, "the list of arrivals cannot be read: all machines are vetted anew");
+        Arrivals::default()
+    });
+    let mut is_unsaved = false;
+    loop {
+        let (view, now) = (core.membership.view(), core.stamp());
+        // A node that has just joined does not know the others yet.
+        is_unsaved |= core.membership.is_informed() && arrivals.follow(&view.table, now);
+        core.membership.add_aged(arrivals.aged(now));
+        if is_unsaved {
+            let bytes = arrivals.encode();
+            let saved = core.blocking(move |core| durable::replace(&core.config.data.join(ARRIVALS), &bytes)).await;
+            match saved.map_err(io::Error::other).flatten() {
+                Ok(()) => is_unsaved = false,
+                Err(error) => tracing::warn!(%error, "the list of arrivals cannot be saved: will retry"),
+            }
+        }
+        if tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok() {
+            return;
+        }
+    }
+}

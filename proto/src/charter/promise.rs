@@ -1,0 +1,160 @@
+//! Makes a change of the charter a compare-and-swap, by single-decree Paxos with the charter's rank as the ballot.
+//!
+//! The issuer first asks a quorum of the vault's replicas to promise the new rank. Each does so if it has promised no
+//! rank as great, and tells its own charter. If none of those is news, the issuer publishes. It has succeeded once a
+//! quorum has the charter and has promised nothing greater. Layout: FORMAT.md, "Charters".
+
+use bytes::Bytes;
+
+use super::{CHARTER_VERSION, Terms};
+use crate::encoding::{DecodeError, Encoder};
+use crate::id::VaultId;
+use crate::key::{Context, SecretKey};
+use crate::signed::{check, seal, signed_part};
+
+/// The words' request to keep a rank free. A device without them could otherwise block every change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Promise {
+    /// Whose key has signed.
+    pub vault: VaultId,
+    /// As [`super::Charter::rank`].
+    pub rank: u64,
+    /// The signed bytes.
+    pub bytes: Bytes,
+}
+
+impl Promise {
+    /// Reads one and checks its signature.
+    pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
+        let mut decoder = signed_part(bytes, "promise")?;
+        decoder.version("promise", CHARTER_VERSION)?;
+        let (vault, rank): (VaultId, _) = (decoder.id("vault")?, decoder.u64("rank")?);
+        decoder.finish()?;
+        check(bytes, Context::Promise, vault.into(), "promise")?;
+        Ok(Self { vault, rank, bytes: bytes.clone() })
+    }
+}
+
+impl Terms {
+    pub(super) fn rank(&self) -> u64 {
+        u64::from(self.epoch) << 32 | u64::from(self.number)
+    }
+
+    /// Gives these terms a rank above their own and the `promised` one. New keys skip a promised epoch, as an attempt
+    /// that has failed may have given its seed to the very device that is now revoked.
+    pub fn succeed(&mut self, promised: u64, has_new_keys: bool) {
+        self.number = self.number.max(promised as u32).saturating_add(1);
+        self.epoch = self.epoch.max((promised >> 32) as u16).saturating_add(has_new_keys.into());
+    }
+
+    /// The request for their rank.
+    #[must_use]
+    pub fn promise(&self, key: &SecretKey) -> Promise {
+        let (vault, mut encoder) = (VaultId::from(key.public()), Encoder::new());
+        encoder.u16(CHARTER_VERSION).raw(vault.as_bytes()).u64(self.rank());
+        Promise { vault, rank: self.rank(), bytes: seal(encoder, Context::Promise, key) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    /// A charter's rank, and a bit for each issuer whose change it has. The greater wins, as in a table.
+    type Known = (u64, u8);
+
+    #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+    struct Issuer {
+        known: Known,
+        promised: u64,
+        /// 0 before an attempt, 1 while it asks for promises, 2 while it publishes, and 3 after its success.
+        phase: u8,
+        proposal: (Known, Known),
+        /// A bit for each replica that has agreed in this phase.
+        agreed: u8,
+        attempts: u8,
+    }
+
+    /// Three replicas, each with its promise and charter, and two issuers that may stop for ever at any step.
+    #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+    struct World([(u64, Known); 3], [Issuer; 2]);
+
+    impl World {
+        /// The second issuer revokes a device.
+        fn call(mut self, who: usize, at: usize, keeps_promises: bool) -> Self {
+            let (issuer, (promised, charter)) = (&mut self.1[who], &mut self.0[at]);
+            if issuer.phase == 0 && issuer.attempts < 2 {
+                let (rank, changes) = issuer.known;
+                let mut terms = Terms { epoch: (rank >> 32) as u16, number: rank as u32, ..Terms::default() };
+                terms.succeed(issuer.promised, who == 1);
+                issuer.proposal = (issuer.known, (terms.rank(), changes | 1 << who));
+                (issuer.phase, issuer.agreed, issuer.attempts) = (1, 0, issuer.attempts + 1);
+            }
+            if !(1..=2).contains(&issuer.phase) || issuer.agreed & 1 << at != 0 {
+                return self;
+            }
+            let ((base, new), before) = (issuer.proposal, if keeps_promises { *promised } else { 0 });
+            if issuer.phase == 2 {
+                *charter = issuer.known.max(*charter);
+            }
+            (*promised, issuer.promised) = (before.max(new.0), issuer.promised.max(before).max(new.0));
+            issuer.known = issuer.known.max(*charter);
+            let agrees = match issuer.phase {
+                1 => before < new.0 && issuer.known == base,
+                _ => before <= new.0 && issuer.known == new,
+            };
+            issuer.agreed |= u8::from(agrees) << at;
+            if !agrees {
+                *issuer = Issuer { phase: 0, proposal: Default::default(), agreed: 0, ..*issuer };
+            } else if issuer.agreed.count_ones() == 2 {
+                (issuer.phase, issuer.agreed, issuer.known) = (issuer.phase + 1, 0, new);
+            }
+            if issuer.phase == 3 || (issuer.phase, issuer.attempts) == (0, 2) {
+                *issuer = Issuer { phase: issuer.phase, attempts: 2, ..Issuer::default() };
+            }
+            self
+        }
+
+        fn gossip(mut self, from: usize, to: usize) -> Self {
+            self.0[to].1 = self.0[to].1.max(self.0[from].1);
+            self
+        }
+    }
+
+    /// Whether any order lets a charter win that lacks a change whose issuer has reported success.
+    fn loses_a_change(keeps_promises: bool) -> bool {
+        let (mut met, mut open, mut have_both_won) = (HashSet::new(), vec![World::default()], false);
+        while let Some(world) = open.pop() {
+            let (_, changes) = world.0.iter().map(|(_, charter)| *charter).max().unwrap();
+            if (0..2).any(|who| world.1[who].phase == 3 && changes & 1 << who == 0) {
+                return true;
+            }
+            have_both_won |= world.1.iter().all(|issuer| issuer.phase == 3);
+            let calls = (0..6).map(|step| world.call(step / 3, step % 3, keeps_promises));
+            let gossip = (0..9).map(|step| world.gossip(step / 3, step % 3));
+            open.extend(calls.chain(gossip).filter(|next| *next != world && met.insert(*next)));
+        }
+        assert!(have_both_won);
+        false
+    }
+
+    #[test]
+    fn no_order_of_calls_crashes_and_gossip_loses_a_change() {
+        assert!(!loses_a_change(true));
+        assert!(loses_a_change(false));
+    }
+
+    #[test]
+    fn only_the_vaults_key_makes_a_promise() {
+        let promise = Terms { epoch: 2, number: 3, ..Terms::default() }.promise(&SecretKey::from_seed(&[1; 32]));
+        assert_eq!(Promise::decode(&promise.bytes).unwrap(), promise);
+        for at in 0..promise.bytes.len() {
+            let mut changed = promise.bytes.to_vec();
+            changed[at] ^= 2;
+            assert!(Promise::decode(&changed.into()).is_err(), "byte {at}");
+        }
+    }
+}

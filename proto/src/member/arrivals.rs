@@ -1,0 +1,164 @@
+//! Which machines are new. A thief with a machine that invites can admit any number, so the others do not rely on a
+//! machine until they have known it for 30 days, or the cluster's key has confirmed it.
+//!
+//! Each node and device goes by when it has first seen a machine itself: an inviter could write any date.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::{MemberTable, SignedRecord};
+use crate::clocks::Stamp;
+use crate::encoding::{DecodeError, Decoder, Encoder};
+use crate::id::NodeId;
+
+/// How long a machine is new.
+pub const VETTING: Duration = Duration::from_secs(30 * 86_400);
+
+/// With fewer vetted machines, a club has no choice but to rely on its new ones.
+pub const FEWEST_VETTED: usize = 3;
+
+const VERSION: u16 = 1;
+
+/// When each machine was first seen here. Layout: FORMAT.md, "Arrivals".
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Arrivals(BTreeMap<NodeId, Arrival>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Arrival {
+    seen: Stamp,
+    /// It was not there at the first look.
+    has_joined: bool,
+}
+
+impl Arrivals {
+    /// Notes the machines of a table. Returns whether there is anything to save.
+    pub fn follow(&mut self, table: &MemberTable, now: Stamp) -> bool {
+        let (before, has_joined) = (self.clone(), !self.0.is_empty());
+        for node in table.records().map(SignedRecord::node) {
+            self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now);
+        }
+        // A table that was lost fills again, and its machines are not new for that.
+        if self.0.len() > 2 * super::MEMBER_LIMIT {
+            self.0.retain(|node, _| table.record(node).is_some());
+        }
+        *self != before
+    }
+
+    /// The machines that have been known for long enough.
+    #[must_use]
+    pub fn aged(&self, now: Stamp) -> Aged {
+        self.aged_by(|seen| seen.has_lasted(VETTING, now))
+    }
+
+    /// The same by another rule, for a device, which has no running time.
+    #[must_use]
+    pub fn aged_by(&self, is_old: impl Fn(Stamp) -> bool) -> Aged {
+        Aged(self.0.iter().filter(|(_, it)| is_old(it.seen)).map(|(node, _)| *node).collect())
+    }
+
+    /// When a machine has joined, in milliseconds since 1970; `None` if that was before the first look.
+    #[must_use]
+    pub fn joined_ms(&self, node: &NodeId) -> Option<u64> {
+        self.0.get(node).filter(|it| it.has_joined)?.seen.wall_ms
+    }
+
+    /// The bytes of its file.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut encoder = Encoder::new();
+        encoder.u16(VERSION);
+        for (node, Arrival { seen, has_joined }) in &self.0 {
+            seen.encode(encoder.raw(node.as_bytes()).u8((*has_joined).into()));
+        }
+        encoder.into_bytes()
+    }
+
+    /// Reads [`Arrivals::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (mut decoder, mut all) = (Decoder::new(bytes), BTreeMap::new());
+        decoder.version("arrivals", VERSION)?;
+        while decoder.left() > 0 {
+            let (node, has_joined) = (decoder.id("node")?, decoder.u8("joined")? == 1);
+            all.insert(node, Arrival { seen: Stamp::decode(&mut decoder)?, has_joined });
+        }
+        Ok(Self(all))
+    }
+}
+
+/// The machines that have been known for [`VETTING`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Aged(BTreeSet<NodeId>);
+
+impl Aged {
+    /// Adds more. A clock that is in doubt for a while makes no machine new again.
+    #[must_use]
+    pub fn and(&self, more: Self) -> Self {
+        Self(&self.0 | &more.0)
+    }
+
+    /// Whether a machine may be relied on.
+    #[must_use]
+    pub fn vets(&self, table: &MemberTable, node: &NodeId) -> bool {
+        self.0.contains(node) || table.confirms(node)
+    }
+
+    /// The number of vetted machines on the ring, if some others are new and these can do without them.
+    #[must_use]
+    pub fn elders(&self, table: &MemberTable) -> Option<usize> {
+        let ring = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
+        let vetted = ring().filter(|node| self.vets(table, node)).count();
+        (FEWEST_VETTED..ring().count()).contains(&vetted).then_some(vetted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cert::{Issuer, MemberCert};
+    use crate::key::SecretKey;
+    use crate::member::MemberRecord;
+
+    fn key(seed: u8) -> SecretKey {
+        SecretKey::from_seed(&[seed; 32])
+    }
+
+    fn admit(table: &mut MemberTable, issuer: Issuer<'_>, seed: u8) -> NodeId {
+        let (cert, addresses, software) =
+            (MemberCert::issue(issuer, key(seed).public().into(), "", 0, 0), Vec::new(), String::new());
+        let (left, leaving, full) = (false, false, false);
+        let record = MemberRecord {
+            cert,
+            generation: 1,
+            life: 1,
+            addresses,
+            capacity: 1,
+            left,
+            leaving,
+            full,
+            fill: 0,
+            software,
+        };
+        assert!(table.add_record(record.sign(&key(seed))));
+        key(seed).public().into()
+    }
+
+    #[test]
+    fn only_time_or_the_words_vet_a_delegates_guest_and_no_dismissal_does() {
+        let (cluster, mut arrivals) = (key(1), Arrivals::default());
+        let mut table = MemberTable::new(cluster.public().into());
+        let day = |day: u64| Stamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
+        let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));
+        table.merge(&table.delegation(&cluster, founder));
+        assert!(arrivals.follow(&table, day(0)) && !arrivals.follow(&table, day(1)));
+
+        let mandate = table.mandate(&founder).cloned();
+        let guests = [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), mandate: mandate.as_ref() }, seed));
+        arrivals.follow(&table, day(10));
+        table.merge(&table.dismissal(&cluster, founder));
+        assert_eq!([founder, guests[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
+        assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).elders(&table)), [Some(3), None]);
+        table.merge(&MemberTable::confirmation(&cluster, guests[1]));
+        assert_eq!(guests.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
+        assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);
+    }
+}

@@ -1,0 +1,70 @@
+//! Makes one history of those that several nodes tell.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::head::{Causality, SignedHead};
+use crate::wire;
+
+/// Most heads taken from one node. An honest one keeps fewer.
+const HEADS_LIMIT: usize = 1024;
+
+/// The `genuine` heads in these nodes' histories, oldest first, each with its time in milliseconds since 1970.
+///
+/// That is the median of the nodes' times, or the later of two middle ones: a head that is dated too early would count
+/// as from before a theft. No head is dated before one that it includes, unless only one of several nodes knows that.
+pub fn dated(told: Vec<Vec<wire::PastHead>>, genuine: impl Fn(Bytes) -> Option<SignedHead>) -> Vec<(u64, SignedHead)> {
+    let (mut times, witnesses) = (BTreeMap::<Bytes, Vec<u64>>::new(), told.len().min(2));
+    for history in told {
+        let own = BTreeMap::from_iter(history.into_iter().take(HEADS_LIMIT).map(|past| (past.head, past.time_ms)));
+        own.into_iter().for_each(|(head, time_ms)| times.entry(head).or_default().push(time_ms));
+    }
+    let mut heads = Vec::from_iter(times.into_iter().filter_map(|(head, mut times)| {
+        times.sort_unstable();
+        Some((times[times.len() / 2], genuine(head)?, times.len() >= witnesses))
+    }));
+    heads.sort_by_cached_key(|(_, head, _)| head.vector.entries().map(|(_, count)| u128::from(count)).sum::<u128>());
+    for at in 0..heads.len() {
+        let (time_ms, head, _) = &heads[at];
+        let later = heads[..at].iter().filter(|(other_ms, _, is_witnessed)| *is_witnessed && other_ms > time_ms);
+        let included = later.filter(|(_, other, _)| head.vector.compare(&other.vector) == Causality::After);
+        heads[at].0 = included.map(|(other_ms, ..)| *other_ms).max().unwrap_or(*time_ms);
+    }
+    heads.sort_by_key(|(time_ms, ..)| *time_ms);
+    heads.into_iter().map(|(time_ms, head, _)| (time_ms, head)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cert::{DeviceCert, Rights};
+    use crate::head::{Head, VersionVector};
+    use crate::id::{ClusterId, Digest};
+    use crate::key::SecretKey;
+
+    /// Each node tells pairs of a commit's number and a time.
+    fn dates(told: &[&[(u64, u64)]]) -> Vec<(u64, u64)> {
+        let key = SecretKey::from_seed(&[1; 32]);
+        let past = |(counter, time_ms): &(u64, u64)| {
+            let (device, mut vector) =
+                (DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0), VersionVector::default());
+            vector.set(1, *counter);
+            let (cluster, sweep_hash) = (ClusterId([0; 32]), Digest::default());
+            let head = Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 0, root: Vec::new() };
+            wire::PastHead { head: head.sign(&key).bytes().clone(), time_ms: *time_ms }
+        };
+        let told = told.iter().map(|node| node.iter().map(past).collect()).collect();
+        dated(told, |head| SignedHead::decode(head).ok()).iter().map(|(ms, head)| (head.vector.get(1), *ms)).collect()
+    }
+
+    #[test]
+    fn no_minority_moves_a_date_and_no_majority_turns_the_order() {
+        let (right, slow): (&[_], &[_]) = (&[(2, 100), (3, 200)], &[(2, 100), (3, 7)]);
+        assert_eq!(dates(&[right, slow, right, slow, right]), right);
+        assert_eq!(dates(&[right, slow]), right);
+        assert_eq!(dates(&[right, slow, slow]), [(2, 100), (3, 100)]);
+        // One node invents an early state, dates it late, and repeats another to gain weight.
+        assert_eq!(dates(&[right, right, &[(1, 999), (3, 7), (3, 7), (3, 7)]]), [(2, 100), (3, 200), (1, 999)]);
+    }
+}
