@@ -172,3 +172,5 @@ pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultErr
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod vectors;
