@@ -111,12 +111,12 @@ impl Findings {
     }
 
     /// Adds that the member should find the paper, if its words were last shown a year ago.
-    pub fn add_paper(&mut self, journal: &Journal, checked_ms: Option<u64>, now_ms: u64) {
+    pub fn add_paper(&mut self, checked_ms: Option<u64>, now_ms: u64) {
         let text = "Without its 24 words, nobody can get your files back once this computer is gone. Find the paper, \
                     and run 'potluck vault sheet --check'. If it is lost, 'potluck vault sheet --help' says what to do.";
-        let since_ms = checked_ms.unwrap_or(0).max(journal.since_ms);
+        let is_due = checked_ms.is_some_and(|ms| now_ms.saturating_sub(ms) >= YEAR_MS);
         // One day with a fast clock makes no year.
-        self.set(Cause::Words, DAY_MS, (now_ms.saturating_sub(since_ms) >= YEAR_MS).then(|| text.into()));
+        self.set(Cause::Words, DAY_MS, is_due.then(|| text.into()));
     }
 
     /// Adds that the agent cannot write its own files, so no run can begin.

@@ -41,7 +41,7 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
         |record: &Record| record.profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok();
     let by_hand_ms = records.into_iter().flatten().flatten().filter(is_nightly).filter_map(|it| it.succeeded_ms).max();
     let mut findings = Findings::of_runs(&journal, by_hand_ms, hold, now_ms);
-    findings.add_paper(&journal, vault.words_checked_ms(), now_ms);
+    findings.add_paper(vault.words_checked_ms(), now_ms);
     // The targets of the last look hear of a file that cannot be read.
     match settings {
         Ok(settings) => told.aim(settings.unwrap_or_default().notify),

@@ -1,7 +1,5 @@
 //! When the member has last shown the vault's words on this computer.
 
-use potluck_proto::durable;
-
 use crate::session::{SessionError, VaultFolder};
 use crate::vault::keys::VaultSecret;
 
@@ -17,9 +15,10 @@ impl VaultFolder {
         Ok(self.replace(FILE, now_ms.to_string().as_bytes())?)
     }
 
-    /// The time of the last [check](Self::check_words).
+    /// The time of the last [check](Self::check_words), or else that at which this device was set up.
     #[must_use]
     pub fn words_checked_ms(&self) -> Option<u64> {
-        str::from_utf8(&durable::read(&self.path().join(FILE)).ok()??).ok()?.parse().ok()
+        let checked = || str::from_utf8(&self.read(FILE).ok()??).ok()?.parse().ok();
+        checked().or_else(|| Some(self.certs().ok()?.0.issued_ms()))
     }
 }
