@@ -36,7 +36,7 @@ pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Resu
     let mut reply = core.heads.read(call).await?;
     let view;
     (reply.promised, view) = match call.promise.is_empty() {
-        true => (0, core.membership.view()),
+        true => (Bytes::new(), core.membership.view()),
         false => promise(core, vault, Promise::decode(&call.promise)?).await?,
     };
     let charter = view.table.charter(&vault);
@@ -49,13 +49,13 @@ pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Resu
     Ok(reply)
 }
 
-/// Returns the greatest rank that was promised before, and a view whose charter is on disk.
-async fn promise(core: &Arc<Core>, vault: VaultId, promise: Promise) -> Result<(u64, Arc<View>), wire::Error> {
+/// Returns the greatest promise before this one, and a view whose charter is on disk.
+async fn promise(core: &Arc<Core>, vault: VaultId, promise: Promise) -> Result<(Bytes, Arc<View>), wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
     }
     let made = core.blocking(move |core| {
-        let made = core.promises.make(&promise, || core.membership.view())?;
+        let made = core.promises.make(promise, || core.membership.view())?;
         core.membership.persist().map(|()| made)
     });
     made.await.map_err(io::Error::other).flatten().map_err(|error| {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::{CHARTER_VERSION, Terms};
 use crate::encoding::{DecodeError, Encoder};
-use crate::id::VaultId;
-use crate::key::{Context, SecretKey};
+use crate::id::{ID_LEN, VaultId};
+use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
 /// The words' request to keep a rank free. A device without them could otherwise block every change.
@@ -25,6 +25,9 @@ pub struct Promise {
 }
 
 impl Promise {
+    /// The length of its bytes.
+    pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
+
     /// Reads one and checks its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
@@ -32,7 +35,7 @@ impl Promise {
         let (vault, rank): (VaultId, _) = (decoder.id("vault")?, decoder.u64("rank")?);
         decoder.finish()?;
         check(bytes, Context::Promise, vault.into(), "promise")?;
-        Ok(Self { vault, rank, bytes: bytes.clone() })
+        Ok(Self { vault, rank, bytes: Bytes::copy_from_slice(bytes) })
     }
 }
 
@@ -150,7 +153,7 @@ mod tests {
     #[test]
     fn only_the_vaults_key_makes_a_promise() {
         let promise = Terms { epoch: 2, number: 3, ..Terms::default() }.promise(&SecretKey::from_seed(&[1; 32]));
-        assert_eq!(Promise::decode(&promise.bytes).unwrap(), promise);
+        assert_eq!((Promise::decode(&promise.bytes).unwrap(), Promise::LEN), (promise.clone(), promise.bytes.len()));
         for at in 0..promise.bytes.len() {
             let mut changed = promise.bytes.to_vec();
             changed[at] ^= 2;

@@ -29,8 +29,9 @@ pub(crate) enum Vote {
 pub(crate) enum Round<'a> {
     /// Tables are exchanged until a quorum has the charter that is known here, or a newer one.
     Share,
-    /// A quorum keeps a rank free. Version 0.3 promises nothing, and counts as if it did.
-    Reserve(&'a Promise),
+    /// A quorum keeps a rank free, and has promised none from the second value on. Version 0.3 promises nothing, and
+    /// counts as if it did.
+    Reserve(&'a Promise, u64),
     /// A quorum gets the charter of that rank, and has promised no greater one.
     Publish(&'a Promise),
 }
@@ -54,40 +55,45 @@ impl Cluster {
             charter: Some(rank),
             ..Default::default()
         };
-        if let Round::Reserve(promise) | Round::Publish(promise) = round {
+        if let Round::Reserve(promise, _) | Round::Publish(promise) = round {
             call.promise = promise.bytes.clone();
         }
         let ask = async |node| {
-            if !matches!(round, Round::Reserve(_)) {
+            if !matches!(round, Round::Reserve(..)) {
                 self.exchange(node).await?;
             }
             self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), DEADLINE).await
         };
         let mut answers = FuturesUnordered::from_iter(list.members().map(ask));
-        let ((needed, replicas), (mut answered, mut old, mut outbid)) = ((list.quorum(), list.len()), (0, 0, None));
+        let down = list.members().filter(|node| self.members().is_down(node)).count();
+        let (needed, replicas) = (list.quorum(), list.len());
+        let (mut agreed, mut refused, mut old, mut greatest) = (0, 0, 0, 0);
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.take_charter(&reply);
-            let Some(theirs) = reply.charter_rank else {
-                old += 1;
-                continue;
-            };
-            let is_outbid = match round {
-                Round::Share => false,
-                Round::Reserve(promise) => reply.promised >= promise.rank || theirs > rank,
-                Round::Publish(promise) => reply.promised > promise.rank || theirs > promise.rank,
-            };
-            outbid = outbid.max(is_outbid.then_some(reply.promised));
-            answered += usize::from(is_outbid || theirs >= rank || matches!(round, Round::Reserve(_)));
-            if answered >= needed {
-                return Ok(outbid.map_or(Vote::Carried, Vote::Outbid));
+            // A replica may lie. So only what the words have signed counts, and only a quorum can say no.
+            let promised = Promise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
+            let agrees = reply.charter_rank.map(|theirs| match round {
+                Round::Share => theirs >= rank,
+                Round::Reserve(_, taken) => promised < taken && theirs <= rank,
+                Round::Publish(promise) => promised <= promise.rank && theirs == promise.rank,
+            });
+            match agrees {
+                Some(true) => agreed += 1,
+                Some(false) => (refused, greatest) = (refused + 1, promised.max(greatest)),
+                None => old += 1,
+            }
+            if agreed >= needed {
+                return Ok(Vote::Carried);
+            }
+            if agreed + refused >= needed && refused + old + down > replicas - needed {
+                break;
             }
         }
-        let down = list.members().filter(|node| self.members().is_down(node)).count();
-        if answered + old >= needed {
-            Ok(Vote::TooOld)
-        } else {
-            Err(Stale::TooFew { answered, needed, replicas, down })
+        match () {
+            () if agreed + refused >= needed && !matches!(round, Round::Share) => Ok(Vote::Outbid(greatest)),
+            () if agreed + old >= needed => Ok(Vote::TooOld),
+            () => Err(Stale::TooFew { answered: agreed, needed, replicas, down }),
         }
     }
 }

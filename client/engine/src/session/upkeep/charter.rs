@@ -140,15 +140,18 @@ impl Session {
                 return Err(SessionError::NoEpochLeft);
             }
             let promise = terms.promise(&words.signing());
-            let outbid = self.vote(Round::Reserve(&promise)).await?;
+            // New keys must not be those of another attempt.
+            let taken = if is_new { u64::from(terms.epoch) << 32 } else { promise.rank };
+            let outbid = self.vote(Round::Reserve(&promise, taken)).await?;
             promised = promise.rank.max(outbid.unwrap_or(0));
-            if outbid.is_some() || members.table().charter(&vault) != base.as_ref() {
+            let is_leaked = !is_new && self.inner.keyring.leak(&roster).is_some();
+            if outbid.is_some() || is_leaked || members.table().charter(&vault) != base.as_ref() {
                 continue;
             }
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
             members.merge(&wire::Table { revocations: signed, ..Default::default() });
-            let table = members.table();
-            for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(self.now_ms())) {
+            let (table, now_ms) = (members.table(), self.now_ms().min(self.inner.clock.own_ms()));
+            for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(now_ms)) {
                 roster.holders.remove(&gone.device());
             }
             terms.keys = roster.seal(words, terms.epoch);
