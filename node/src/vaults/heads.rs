@@ -506,14 +506,15 @@ impl Heads {
                 ask.extend(view.others_up());
             }
         }
-        // A leaving node waits until its successors are settled, so they have its history by then.
-        if before.past().iter().any(|list| !list.contains(&view.me)) {
-            let is_through = |unheard| before.settling(view.me, &answers, |node| view.gone(node), unheard);
-            if !matches!(is_through(0), Settling::Missing { .. }) {
-                self.fetch_history(endpoint, view, vault, answers.keys().copied()).await;
-            }
-        }
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
+        // A leaving node waits until its successors are settled, so they have its history by then.
+        if before.past().iter().any(|list| !list.contains(&view.me))
+            && !matches!(before.settling(view.me, &answers, |node| view.gone(node), unheard), Settling::Missing { .. })
+        {
+            let has_elders = view.has_elders();
+            let tellers = answers.keys().copied().filter(|node| !has_elders || view.is_vetted(node));
+            self.fetch_history(endpoint, view, vault, tellers).await;
+        }
         let mut replica = slot.lock().await;
         let must_hear = |replica: &Replica| (replica.list().clone(), replica.past().to_vec(), replica.forgotten());
         if must_hear(&replica) != must_hear(&before) || self.memory.lock().has_forgotten() {

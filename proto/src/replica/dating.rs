@@ -13,23 +13,29 @@ const HEADS_LIMIT: usize = 1024;
 /// The `genuine` heads in these nodes' histories, oldest first, each with its time in milliseconds since 1970.
 ///
 /// That is the median of the nodes' times, or the later of two middle ones: a head that is dated too early would count
-/// as from before a theft. No head is dated before one that it includes, unless only one of several nodes knows that.
+/// as from before a theft. No head is dated before one that it includes. Of two such dates, that of more nodes stays.
 pub fn dated(told: Vec<Vec<wire::PastHead>>, genuine: impl Fn(Bytes) -> Option<SignedHead>) -> Vec<(u64, SignedHead)> {
-    let (mut times, witnesses) = (BTreeMap::<Bytes, Vec<u64>>::new(), told.len().min(2));
+    let mut times = BTreeMap::<Bytes, Vec<u64>>::new();
     for history in told {
         let own = BTreeMap::from_iter(history.into_iter().take(HEADS_LIMIT).map(|past| (past.head, past.time_ms)));
         own.into_iter().for_each(|(head, time_ms)| times.entry(head).or_default().push(time_ms));
     }
     let mut heads = Vec::from_iter(times.into_iter().filter_map(|(head, mut times)| {
         times.sort_unstable();
-        Some((times[times.len() / 2], genuine(head)?, times.len() >= witnesses))
+        Some((times[times.len() / 2], genuine(head)?, times.len()))
     }));
     heads.sort_by_cached_key(|(_, head, _)| head.vector.entries().map(|(_, count)| u128::from(count)).sum::<u128>());
+    let includes = |head: &SignedHead, other: &SignedHead| head.vector.compare(&other.vector) == Causality::After;
     for at in 0..heads.len() {
+        let (time_ms, head, witnesses) = &heads[at];
+        let later =
+            heads[..at].iter().filter(|(ms, other, count)| ms > time_ms && count >= witnesses && includes(head, other));
+        heads[at].0 = later.map(|(ms, ..)| *ms).max().unwrap_or(*time_ms);
+    }
+    for at in (0..heads.len()).rev() {
         let (time_ms, head, _) = &heads[at];
-        let later = heads[..at].iter().filter(|(other_ms, _, is_witnessed)| *is_witnessed && other_ms > time_ms);
-        let included = later.filter(|(_, other, _)| head.vector.compare(&other.vector) == Causality::After);
-        heads[at].0 = included.map(|(other_ms, ..)| *other_ms).max().unwrap_or(*time_ms);
+        let earlier = heads[at..].iter().filter(|(ms, other, _)| ms < time_ms && includes(other, head));
+        heads[at].0 = earlier.map(|(ms, ..)| *ms).min().unwrap_or(*time_ms);
     }
     heads.sort_by_key(|(time_ms, ..)| *time_ms);
     heads.into_iter().map(|(time_ms, head, _)| (time_ms, head)).collect()
@@ -65,6 +71,9 @@ mod tests {
         assert_eq!(dates(&[right, slow]), right);
         assert_eq!(dates(&[right, slow, slow]), [(2, 100), (3, 100)]);
         // One node invents an early state, dates it late, and repeats another to gain weight.
-        assert_eq!(dates(&[right, right, &[(1, 999), (3, 7), (3, 7), (3, 7)]]), [(2, 100), (3, 200), (1, 999)]);
+        assert_eq!(dates(&[right, right, &[(1, 999), (3, 7), (3, 7), (3, 7)]]), [(1, 100), (2, 100), (3, 200)]);
+        // It does so with a state that one other node still has.
+        let (long, lying): (&[_], &[_]) = (&[(1, 50), (2, 100), (3, 200)], &[(1, 999), (2, 100), (3, 200)]);
+        assert_eq!(dates(&[right, long, lying]), [(1, 100), (2, 100), (3, 200)]);
     }
 }
