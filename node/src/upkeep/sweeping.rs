@@ -160,7 +160,10 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
             Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
         }
     }
-    // Only a node that has just heard the newest sweep ends a delay: the data may have been brought back meanwhile.
+    // Only a node that follows the newest sweep ends a delay: the data may have been brought back meanwhile.
+    if core.sweeps.is_news(&vault, (number, list)) {
+        return Some(());
+    }
     let table = core.membership.view().table.clone();
     let (delay, freed) = table.charter(&vault).map(|charter| (charter.delay, charter.freed)).unwrap_or_default();
     // A leaving node could hand those stripes to nobody.
@@ -180,7 +183,8 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
     let answers = history::ask_replicas(core, view, vault).await;
-    let mut ripe = Vec::from_iter(answers.iter().filter_map(|answer| answer.ripe));
+    // A node that knows of no delay has condemned everything at once.
+    let mut ripe = Vec::from_iter(answers.iter().map(|answer| answer.ripe.unwrap_or(u64::MAX)));
     ripe.sort_unstable();
     let ripe = ripe.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
     let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {

@@ -181,11 +181,6 @@ mod tests {
 
         fn sweep(&mut self, leap: u64, lists: bool) {
             let (number, was_listed) = self.newest();
-            if leap == 0 {
-                // A node that never saw the first list cannot know of it: see FORMAT.md, "History".
-                self.look();
-                self.apply();
-            }
             if number + leap > 0 {
                 // A writer holds a stripe before it lists it again.
                 self.mark = if lists && !was_listed { number } else { self.mark };
