@@ -2,16 +2,16 @@
 //!
 //! A snapshot with such a date would pass for the newest when its day came, or for the oldest at once.
 
-use std::sync::OnceLock;
-
 use potluck_proto::clocks::judge;
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Session;
 use crate::cluster::WallClock;
 
-/// How many nodes' clocks decide. One of them may be this machine's own.
-const JUDGES: usize = 3;
+/// How many nodes must agree with this machine's clock, one of which may be its own; and how many decide otherwise.
+const WITNESSES: usize = 3;
+const JUDGES: usize = 15;
 
 fn is_far(ahead_ms: &i64) -> bool {
     ahead_ms.unsigned_abs() > 86_400_000
@@ -19,13 +19,13 @@ fn is_far(ahead_ms: &i64) -> bool {
 
 pub(super) struct Clock {
     own: WallClock,
-    /// The nodes' time, and when they told it. No offset is kept, as the own clock may be set right at any moment.
-    told: OnceLock<(u64, Instant)>,
+    /// While it is wrong: by how many milliseconds it is ahead, the nodes' time, and when they told it.
+    told: Mutex<Option<(i64, u64, Instant)>>,
 }
 
 impl Clock {
     pub(super) fn new(own: WallClock) -> Self {
-        Self { own, told: OnceLock::new() }
+        Self { own, told: Mutex::default() }
     }
 
     pub(super) fn own_ms(&self) -> u64 {
@@ -33,8 +33,17 @@ impl Clock {
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        self.told.get().map_or_else(&*self.own, |(ms, at)| ms.saturating_add(at.elapsed().as_millis() as u64))
+        let own_ms = self.own_ms();
+        let Some((ahead_ms, told_ms, at)) = *self.told.lock() else { return own_ms };
+        // The own clock may have been set right since, and the running time stands still in a sleep.
+        let (roughly_ms, corrected_ms) =
+            (told_ms.saturating_add(at.elapsed().as_millis() as u64), less(own_ms, ahead_ms));
+        if own_ms.abs_diff(roughly_ms) < corrected_ms.abs_diff(roughly_ms) { own_ms } else { corrected_ms }
     }
+}
+
+fn less(time_ms: u64, ahead_ms: i64) -> u64 {
+    time_ms.saturating_add_signed(ahead_ms.saturating_neg())
 }
 
 /// What the nodes say of this machine's clock.
@@ -74,13 +83,17 @@ impl Session {
     /// Call this before anything is dated or deleted by its age.
     pub(crate) async fn check_clock(&self) -> OwnClock {
         let (heard, up) = (self.offsets(), self.cluster().members().relied_on().len());
-        if heard.len() < JUDGES.min(up) || heard.iter().any(is_far) {
+        if heard.len() < WITNESSES.min(up) && !heard.iter().any(is_far) {
+            Box::pin(self.cluster().hear_clocks(WITNESSES)).await;
+        }
+        if self.offsets().iter().any(is_far) {
             Box::pin(self.cluster().hear_clocks(JUDGES)).await;
         }
-        let (found, Clock { own, told }) = (OwnClock::by(self.offsets()), &*self.inner.clock);
-        if let OwnClock::Wrong(ahead_ms) = found {
-            told.get_or_init(|| (own().saturating_add_signed(ahead_ms.saturating_neg()), Instant::now()));
-        }
+        let (found, clock) = (OwnClock::by(self.offsets()), &self.inner.clock);
+        *clock.told.lock() = match found {
+            OwnClock::Wrong(ahead_ms) => Some((ahead_ms, less(clock.own_ms(), ahead_ms), Instant::now())),
+            OwnClock::Right | OwnClock::InDoubt => None,
+        };
         found
     }
 }
