@@ -476,10 +476,10 @@ impl Membership {
         })
     }
 
-    /// Notes machines that are no longer new.
-    pub(crate) fn add_aged(&self, more: Aged) {
+    /// Notes which machines are no longer new.
+    pub(crate) fn set_aged(&self, aged: Aged) {
         self.view.send_if_modified(|view| {
-            let aged = Arc::new(view.aged.and(more));
+            let aged = Arc::new(aged);
             let is_news = aged != view.aged;
             if is_news {
                 *view = Arc::new(View { aged, ..(**view).clone() });

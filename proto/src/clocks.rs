@@ -47,13 +47,12 @@ impl Stamp {
         span.saturating_sub(Duration::from_millis(passed_ms.max(now.running_ms.saturating_sub(self.running_ms))))
     }
 
-    /// Adds a date that was not confirmed then, and brings back what lies in the future. The moment only gets later by
-    /// that, or stays where it truly was. Returns whether it has changed.
+    /// Adds a date that was not confirmed then, and restarts a running time that was lost. A date in the future stays,
+    /// as today's clock may be the wrong one. Returns whether anything has changed.
     pub fn mend(&mut self, now: Self) -> bool {
         let (before, running_ms) = (*self, self.running_ms.min(now.running_ms));
         let latest_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
-        let is_sound = |ms: &u64| now.wall_ms.is_none_or(|now_ms| *ms <= now_ms);
-        *self = Self { wall_ms: self.wall_ms.filter(is_sound).or(latest_ms), running_ms };
+        *self = Self { wall_ms: self.wall_ms.or(latest_ms), running_ms };
         *self != before
     }
 
@@ -129,7 +128,7 @@ mod tests {
         assert!(!unsure.has_lasted(month, at(Some(9000), 90)));
         assert!(unsure.mend(at(Some(105), 24)) && unsure == at(Some(104), 0) && !unsure.mend(at(Some(106), 48)));
         let mut lost = at(Some(9000), 500);
-        assert!(lost.mend(at(Some(100), 1)) && lost == at(Some(100), 1));
+        assert!(lost.mend(at(Some(100), 1)) && lost == at(Some(9000), 1));
     }
 
     const DAY: i64 = 86_400_000;

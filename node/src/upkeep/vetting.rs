@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_proto::clocks::Stamp;
 use potluck_proto::durable;
 use potluck_proto::member::Arrivals;
 use tokio::sync::watch;
@@ -11,8 +12,9 @@ use tokio::sync::watch;
 use crate::core::Core;
 use crate::identity::ARRIVALS;
 
-/// Time between two looks. A machine that was not seen yet counts as new.
+/// Longest and shortest time between two looks. A machine that was not seen yet counts as new.
 const INTERVAL: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
@@ -21,12 +23,15 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         tracing::warn!(%error, "the list of arrivals cannot be read: all machines are vetted anew");
         Arrivals::default()
     });
-    let mut is_unsaved = false;
+    let (mut is_unsaved, mut confirmed_ms, mut views) = (false, None, core.membership.watch());
     loop {
         let (view, now) = (core.membership.view(), core.stamp());
         // A node that has just joined does not know the others yet.
-        is_unsaved |= core.membership.is_informed() && arrivals.follow(&view.table, now);
-        core.membership.add_aged(arrivals.aged(now));
+        let is_informed = core.membership.is_informed();
+        is_unsaved |= is_informed && arrivals.follow(&view.table, now);
+        // A clock that is in doubt for a while makes no machine new again.
+        confirmed_ms = now.wall_ms.or(confirmed_ms);
+        core.membership.set_aged(arrivals.aged(Stamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {
             let bytes = arrivals.encode();
             let saved = core.blocking(move |core| durable::replace(&core.config.data.join(ARRIVALS), &bytes)).await;
@@ -35,8 +40,16 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 Err(error) => tracing::warn!(%error, "the list of arrivals cannot be saved: will retry"),
             }
         }
-        if tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok() {
-            return;
+        let news = async {
+            tokio::time::sleep(PAUSE).await;
+            if is_informed {
+                let _ = tokio::time::timeout(INTERVAL, views.wait_for(|new| new.digest != view.digest)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            () = news => {}
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{MemberTable, SignedRecord};
+use super::{MemberTable, SignedRecord, Standing};
 use crate::clocks::Stamp;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::NodeId;
@@ -35,7 +35,14 @@ impl Arrivals {
     pub fn follow(&mut self, table: &MemberTable, now: Stamp) -> bool {
         let (before, has_joined) = (self.clone(), !self.0.is_empty());
         for node in table.records().map(SignedRecord::node) {
-            self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now);
+            // A machine that hides as gone is in no notice, so its time starts when it shows itself.
+            match table.standing(&node) {
+                Some(Standing::Member) => {
+                    _ = self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now)
+                }
+                Some(Standing::Lost) if self.0.get(&node).is_some_and(|it| it.seen.left(VETTING, now).is_zero()) => {}
+                _ => _ = self.0.remove(&node),
+            }
         }
         // A table that was lost fills again, and its machines are not new for that.
         if self.0.len() > 2 * super::MEMBER_LIMIT {
@@ -90,12 +97,6 @@ impl Arrivals {
 pub struct Aged(BTreeSet<NodeId>);
 
 impl Aged {
-    /// Adds more. A clock that is in doubt for a while makes no machine new again.
-    #[must_use]
-    pub fn and(&self, more: Self) -> Self {
-        Self(&self.0 | &more.0)
-    }
-
     /// Whether a machine may be relied on.
     #[must_use]
     pub fn vets(&self, table: &MemberTable, node: &NodeId) -> bool {
@@ -160,5 +161,12 @@ mod tests {
         table.merge(&MemberTable::confirmation(&cluster, guests[1]));
         assert_eq!(guests.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
         assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);
+
+        for (generation, left, then) in [(2, true, 12), (3, false, 50)] {
+            let old = MemberRecord::clone(table.record(&guests[0]).unwrap());
+            table.add_record(MemberRecord { generation, left, ..old }.sign(&key(5)));
+            arrivals.follow(&table, day(then));
+        }
+        assert_eq!(arrivals.joined_ms(&guests[0]), day(50).wall_ms, "it has hidden as gone");
     }
 }

@@ -16,14 +16,16 @@ impl Session {
 
     /// Notes the machines that are known now, and tells the cluster which are no longer new.
     pub(in crate::session) fn vet_members(&self) {
-        // A device goes by its own calendar alone: most of the nodes may be the very ones in question.
-        let seen = Stamp { wall_ms: Some(self.inner.clock.own_ms()), running_ms: 0 };
+        // Most of the nodes may be the very ones in question, so their clocks can only lengthen the wait.
+        let own_ms = self.inner.clock.own_ms();
+        let behind_ms = self.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
+        let [now, seen] = [0, behind_ms].map(|ms| Stamp { wall_ms: Some(own_ms.saturating_add(ms)), running_ms: 0 });
         let (mut arrivals, members) = (self.arrivals(), self.cluster().members());
         if arrivals.follow(&members.table(), seen)
             && let Err(error) = self.folder().replace(FILE, &arrivals.encode())
         {
             tracing::warn!(%error, "cannot save the list of arrivals");
         }
-        members.set_aged(arrivals.aged_by(|since| since.left(VETTING, seen).is_zero()));
+        members.set_aged(arrivals.aged_by(|since| since.left(VETTING, now).is_zero()));
     }
 }
