@@ -431,20 +431,34 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
 
 /// Runs `work` unless Ctrl-C or SIGTERM comes first.
 ///
-/// Signals are caught only after `work` first yields. Prompts come earlier, so Ctrl-C there ends the process.
+/// Signals are caught only after `work` first yields. Until then, and at any prompt, they end the process.
 async fn unless_interrupted<'a>(
     screen: &Screen,
     remains: &str,
     work: impl Future<Output = anyhow::Result<ExitCode>> + 'a,
 ) -> anyhow::Result<ExitCode> {
     let work: LocalBoxFuture<'a, _> = Box::pin(work);
+    let signal = async {
+        if Hosted::current().is_none() {
+            tokio::spawn(end_at_a_prompt(remains.into()));
+        }
+        signalled().await;
+    };
     tokio::select! {
         biased;
         done = work => done,
-        () = signalled() => {
+        () = signal => {
             screen.error(format!("interrupted. {remains}").trim_end(), ExitCode::Interrupted);
             Ok(ExitCode::Interrupted)
         }
+    }
+}
+
+async fn end_at_a_prompt(remains: String) {
+    os::interrupted().await;
+    if terminal::prompt::is_waiting() {
+        process::err(format!("\npotluck: interrupted. {remains}").trim_end());
+        std::process::exit(ExitCode::Interrupted.number().into());
     }
 }
 

@@ -1,6 +1,7 @@
 //! Questions at the terminal, and text from standard input. Passphrases have a file of their own.
 
 use std::io::{BufRead, IsTerminal, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context as _;
 use potluck_proto::text::{Text, bare};
@@ -11,11 +12,26 @@ use crate::cli::failure::{Interrupted, Usage};
 /// Longest answer, token or recovery sheet that is read, in bytes.
 const LIMIT: u64 = 64 << 10;
 
+static IS_WAITING: AtomicBool = AtomicBool::new(false);
+
+/// Whether the command's thread waits for standard input, and so cannot heed a signal.
+pub(crate) fn is_waiting() -> bool {
+    IS_WAITING.load(Ordering::Relaxed)
+}
+
+fn typed<T>(read: impl FnOnce() -> T) -> T {
+    IS_WAITING.store(true, Ordering::Relaxed);
+    let answer = read();
+    IS_WAITING.store(false, Ordering::Relaxed);
+    answer
+}
+
 /// Prints a question and returns the answer without outer blanks; `None` if the input has ended.
 pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
     eprint!("{question}");
     let mut answer = Zeroizing::new(String::new());
-    let read = std::io::stdin().lock().take(LIMIT).read_line(&mut answer).context("the answer cannot be read")?;
+    let read =
+        typed(|| std::io::stdin().lock().take(LIMIT).read_line(&mut answer)).context("the answer cannot be read")?;
     Ok((read > 0).then(|| Zeroizing::new(answer.trim().into())))
 }
 
@@ -60,7 +76,7 @@ pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     if std::io::stdin().is_terminal() {
         eprintln!("Type or paste {what}, then press Ctrl-D on a line of its own:");
     }
-    read_bounded(std::io::stdin().lock())
+    typed(|| read_bounded(std::io::stdin().lock()))
 }
 
 /// The text of a token, where `-` means standard input. One that is wrapped or written in groups is several `words`.
