@@ -95,6 +95,12 @@ case_the_questions_after_a_theft_spare_another_machine() {
     ends 4 potluck ls
 }
 
+case_ctrl_c_ends_a_question_that_follows_the_first_call() {
+    needs python3
+    vault
+    ends 130 terminal '24 words' $'\003' -- potluck vault lock
+}
+
 case_a_stolen_founder_can_only_invite() {
     three --lock
     local vault
@@ -435,13 +441,18 @@ case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
     eventually is_vetted
 
     local data=$here/bob/keys/.node
+    # Each machine takes 49 bytes in that file.
+    has_noted_eve() { [ "$(stat -c %s "$data/arrivals")" = $((2 + 4 * 49)) ]; }
+    eventually has_noted_eve
     kill "$(<bob/keys/.node.pid)"
-    eventually potluck node restore-key --data "$data" <ann.txt.cluster
+    restores_key() { potluck node restore-key --data "$data" <ann.txt.cluster; }
+    eventually restores_key
     potluck node run --data "$data" >bob.log 2>&1 &
     is_back() { [[ $(potluck node status --data "$data") == *"4 up of"* ]]; }
     eventually is_back
-    ends 0 terminal 'Evict .*eve' y 'Evict .*cat' n -- potluck node evict ann --data "$data"
+    ends 0 terminal 'Evict .*eve.*joined' y 'Evict .*cat' n -- potluck node evict ann --data "$data"
     says 'these stay until'
+    says 'for "eve"'
     ends 0 potluck node status --data "$data"
     says '2 up of 2'
 }

@@ -6,7 +6,8 @@ use std::path::Path;
 use bytes::Bytes;
 use clap::Args;
 use potluck_proto::human::Span;
-use potluck_proto::id::NodeId;
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::wire::admin;
 
 use super::which::Which;
@@ -36,9 +37,11 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
     for which in &args.nodes {
         nodes.push(operator.find(which).await?);
     }
+    let labels = operator.members().await?.labels();
     for node in nodes {
         operator.admin(admin::Kind::Confirm(state(node))).await?;
-        say!("{} is confirmed. The others rely on it from now on.", node.short());
+        let label = labels.get(&node).cloned().unwrap_or_else(|| node.short());
+        say!("{label} is confirmed. The others rely on it from now on.");
     }
     operator.close().await;
     Ok(DONE)
@@ -62,6 +65,15 @@ async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Re
     Ok(guests.into_iter().map(line).collect())
 }
 
+/// A line for each vault that a node has admitted, the newest first.
+fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
+    let mut certs = Vec::from_iter(table.vaults().filter(|cert| cert.mandate().is_some_and(|it| it.node() == inviter)));
+    certs.sort_by_key(|cert| std::cmp::Reverse(cert.issued_ms()));
+    let line =
+        |vault: VaultId| format!("\n  {}, for {:?}", vault.short(), table.owner_name(&vault).unwrap_or("nobody"));
+    certs.into_iter().map(|cert| line(cert.vault())).collect()
+}
+
 fn agrees(question: &str) -> bool {
     eprint!("{question} [y/N] ");
     io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.parse() == Ok(Switch::On)))
@@ -70,7 +82,7 @@ fn agrees(question: &str) -> bool {
 pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
     let (operator, data) = (Operator::connect(&args.own.data)?, &args.own.data);
     let node = operator.find(&args.node).await?;
-    let admitted = guests(&operator, data, node).await?;
+    let (admitted, vaults) = (guests(&operator, data, node).await?, vaults(&operator.members().await?, node));
     if !admitted.is_empty() {
         let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));
         say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());
@@ -91,6 +103,12 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
     let staying = Vec::from_iter(guests(&operator, data, node).await?.into_iter().map(|(guest, _)| guest.short()));
     if !staying.is_empty() {
         say!("Of those that it has admitted, these stay until 'potluck node evict NAME': {}.", staying.join(", "));
+    }
+    if !vaults.is_empty() {
+        say!(
+            "The vaults that it has admitted stay, newest first. 'potluck node vaults end ID' ends a thief's:{}",
+            vaults.concat()
+        );
     }
     operator.close().await;
     Ok(DONE)

@@ -41,6 +41,8 @@ pub struct LockedOut {
     pub secret_exposed: bool,
     /// The label and the short id of the member's node, if it has one that is not evicted.
     pub node: Option<(String, String)>,
+    /// The labels of the machines that this node has admitted.
+    pub admitted: Vec<String>,
 }
 
 impl<'a> Theft<'a> {
@@ -93,7 +95,10 @@ impl<'a> Theft<'a> {
         let table = session.cluster().members().table();
         let node = table.owner(&session.vault_id()).and_then(|owner| owner.node);
         let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
-        let node = node.and_then(|node| Some((table.labels().remove(&node)?, node.short())));
+        let mut labels = table.labels();
+        let admitted =
+            node.iter().flat_map(|node| table.admitted_by(*node)).flat_map(|it| labels.remove(&it)).collect();
+        let node = node.and_then(|node| Some((labels.remove(&node)?, node.short())));
         let remaining = self.devices().filter(|device| !is_stolen(device)).map(|device| device.name.clone()).collect();
         Ok(LockedOut {
             remaining,
@@ -104,6 +109,7 @@ impl<'a> Theft<'a> {
             still_lost: still_lost.unwrap_or_default(),
             secret_exposed: has_unlisted || !was_locked,
             node,
+            admitted,
         })
     }
 }

@@ -78,7 +78,8 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
         table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         if let Some(bytes @ 1..) = leftover {
-            let what = "of failed uploads and older states: 'potluck prune' frees them";
+            let when = if session.guard().delay.is_zero() { "" } else { " after the vault's delay" };
+            let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
             table.fact("left over", format!("about {} {what}", human::size(bytes)));
         }
         screen.line(table.render(screen))?;

@@ -111,8 +111,9 @@ pub(super) async fn search_for_words(context: &Context<'_>, session: &Session) -
     }
     if !found.files.is_empty() {
         screen.warn(
-            "then run 'potluck prune --now --max-unused 0', and lock again. First restore what only those snapshots \
-             have. To keep them all, move to new words instead: 'potluck vault move --help'",
+            "then run 'potluck prune --now --max-unused 0'. The nodes' trash has the words for about a week after that. \
+             First restore what only those snapshots have. To keep them all, move to new words instead: 'potluck vault \
+             move --help'",
         );
     } else if !found.complete {
         screen.warn(

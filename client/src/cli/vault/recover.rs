@@ -160,10 +160,14 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
     };
     let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
     screen.remark(format!(
-        "If {} ran on that machine, the founder now runs 'potluck node evict {id}'. If it was the founder's own, another \
-         member first stops their node and runs 'potluck node restore-key'.",
+        "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
+         the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
     ))?;
+    if !out.admitted.is_empty() {
+        let names = out.admitted.join(", ");
+        screen.remark(format!("It has admitted {}. Is any of them the thief's?", human::name(names.as_bytes())))?;
+    }
     let advice = format!(
         "the thief has your 24 words, and can still read and delete everything. Then move into a vault with new words, \
          with a token from the founder: 'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to \
@@ -175,7 +179,7 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
             "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen one, \
              {advice}"
         )),
-        false => screen.remark(format!("If the stolen machine is none of those, {advice}."))?,
+        false => screen.remark(format!("If the stolen machine was not locked, {advice}."))?,
     }
     screen.remark(still_missing(out))?;
     Ok(code)

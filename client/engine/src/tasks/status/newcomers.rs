@@ -48,10 +48,10 @@ impl Newcomer {
         let vetting = match all.iter().all(|it| it.vetted) {
             true => "",
             false => {
-                " For 30 days the older machines keep their copies, unless the founder runs 'potluck node confirm'."
+                " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."
             }
         };
-        let advice = "If nobody knows whose that is, the founder runs 'potluck node evict'.";
+        let advice = "If one belongs to nobody in the club, the founder runs 'potluck node evict'.";
         (!all.is_empty()).then(|| format!("{}. {advice}{vetting}", named.join("; ")))
     }
 }
