@@ -463,7 +463,7 @@ case_the_agent_asks_for_the_paper_after_a_year() {
     as ann potluck agent stop
     asks() {
         for day in "$@"; do as ann faketime --exclude-monotonic -f "+${day}d" potluck agent look; done
-        grep -q '"words"' ann/keys/default/agent.told && grep -q 'sheet --check' ann/keys/default/agent.told
+        grep -q '"words".*sheet --check' ann/keys/default/agent.told
     }
     ends 1 asks 360
     asks 366
