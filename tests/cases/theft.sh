@@ -1,5 +1,5 @@
 # Locked machines, the history, and the way back after a theft: the sentences of client/manual/theft.md.
-# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+# shellcheck shell=bash disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
 
 # These nodes leave the case's process group.
 trap 'awk 1 "$here"/*/keys/.node.pid 2>/dev/null | xargs -r kill -9 2>/dev/null || true' EXIT
