@@ -5,6 +5,7 @@
 //! figures are bytes of shards.
 
 mod disks;
+mod prospect;
 #[cfg(test)]
 mod tests;
 
@@ -13,6 +14,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 pub use self::disks::Disks;
+#[doc(hidden)]
+pub use self::prospect::Prospect;
 use crate::id::{Digest, NodeId, VaultId};
 use crate::member::MemberTable;
 use crate::verdict::{VAULTS_LIMIT, long_mark};

@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn what_is_too_much_says_how_long_it_takes_or_what_would_help() {
-        assert_eq!(excess_told(5 << 20, 61_000), "5 MiB more than it offers: others take it over, in about 2m");
+        assert_eq!(excess_told(5_000_000, 61_000), "5 MB more than it offers: others take it over, in about 2m");
         assert!(excess_told(5 << 20, u64::MAX).ends_with("no other node takes it: offer more space, or add nodes"));
     }
 

@@ -276,18 +276,18 @@ fn token_starts<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = usiz
     firsts.filter(move |at| letters(*at).take(prefix.len()).eq(prefix.chars()))
 }
 
-/// Rounds a size for messages: `17 B`, `1.5 KiB`, `256 MiB`.
+/// Rounds a size for messages, in powers of 1000 as disks are sold: `17 B`, `1.5 kB`, `256 MB`.
 #[must_use]
 pub fn rough(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
+    const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
+    if bytes < 1000 {
         return format!("{bytes} B");
     }
-    let mut value = bytes as f64 / 1024.0;
+    let mut value = bytes as f64 / 1000.0;
     let mut unit = 0;
-    // 999.95 would be printed with four digits.
-    while value >= 999.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
+    // 999.5 would be printed with four digits.
+    while value >= 999.5 && unit + 1 < UNITS.len() {
+        value /= 1000.0;
         unit += 1;
     }
     let text = if value < 99.95 { format!("{value:.1}") } else { format!("{value:.0}") };

@@ -64,13 +64,13 @@ test("a tile is green only while its figure is good", () => {
   }
 });
 
-test("bytes are counted in GiB, as the commands count them", () => {
+test("bytes are counted in GB, as the commands count them", () => {
   const isBytes = ({ expr }) => /_bytes/.test(expr) && !expr.includes(" / ");
   const ofBytes = panels.filter((panel) => panel.targets.some(isBytes));
   assert.ok(ofBytes.length > 10);
   for (const panel of ofBytes) {
-    const texts = units(panel).map((unit) => data.formattedValueToString(data.getValueFormat(unit)(3 * 2 ** 30, 0)));
-    assert.match(texts.join(), /^3 GiB(\/s)?$/, panel.title);
+    const texts = units(panel).map((unit) => data.formattedValueToString(data.getValueFormat(unit)(3e9, 0)));
+    assert.match(texts.join(), /^3 GB(\/s)?$/, panel.title);
   }
 });
 

@@ -17,6 +17,7 @@ use serde_json::json;
 
 use super::{DONE, Operator, Own, StateArgs, Which};
 use crate::config::zone;
+use crate::os::route::is_in_private_network;
 
 /// Options of `invite`.
 #[derive(Debug, Args)]
@@ -113,8 +114,8 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
     operator.close().await;
     if let Some(vault) = members.as_ref().zip(replaces).filter(|_| args.both).and_then(vault_of) {
         eprintln!(
-            "note: that member has the vault {0}. To keep it, run 'potluck vault recover' on the new machine before \
-             'join'. Otherwise it takes from the member's share until 'potluck node vaults end {0}' has freed it",
+            "note: that member has the vault {0}. At a terminal, 'join' offers to get its files back. With --yes, run \
+             'potluck recover' before 'join'. Otherwise it takes from the member's share until 'potluck node vaults end {0}' has freed it",
             vault.short()
         );
     }
@@ -156,6 +157,8 @@ fn door_doubt(doors: &[Address], reach: &wire::Reach) -> Option<String> {
         (Address::Numeric(at), []) if at.ip().is_loopback() && doors.len() == 1 => {
             Some(format!("this token works only on this machine, as it leads to {at}"))
         }
+        // The founder has chosen that network.
+        (Address::Numeric(at), []) if is_in_private_network(at.ip()) => None,
         (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
         _ if outer.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_)))) && !reach.way().is_open() => {
             Some("from outside, this token works only over IPv6, which most routers block".into())

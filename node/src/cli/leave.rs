@@ -105,6 +105,6 @@ mod tests {
         assert!(stalled(&of(5, 3)).contains("5 shards") && stalled(&of(5, 3)).contains("2 other nodes"));
         assert!(stalled(&of(0, 3)).contains("Keep the node running"));
         let two = wire::StatusReply { shards: 2, used: 3 << 19, ..Default::default() };
-        assert_eq!(progress(&two), "2 shards, 1.5 MiB still here");
+        assert_eq!(progress(&two), "2 shards, 1.6 MB still here");
     }
 }

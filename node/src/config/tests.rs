@@ -90,7 +90,7 @@ fn errors_name_what_is_wrong() {
     assert!(error("survey_interval = \"0s\"").contains("100ms"));
     assert!(error("lost_after = \"1m\"").contains("longer than lost_after, 1m"));
     assert!(error("advertise = [\"0.0.0.0:4701\"]").contains("nobody can reach"));
-    assert!(error(&format!("# {}", "x".repeat(1 << 20))).contains("longer than 1 MiB"));
+    assert!(error(&format!("# {}", "x".repeat(1 << 20))).contains("longer than 1 MB"));
     assert!(matches!(args(&[]).load(), Err(ConfigError::NoData)));
     let absent = args(&["--data", data, "--config", "absent.toml"]).load().unwrap_err();
     assert!(absent.to_string().contains("absent.toml"));

@@ -89,10 +89,25 @@ impl Invite {
         Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
+    fn check_open(&self, now_s: u64) -> Result<(), wire::Error> {
+        let used = "this invite was already used by someone else, or was cancelled: ask for a new one";
+        match self.redeemed {
+            Some(_) => Err(wire::Error::new(Code::InviteUsed, used)),
+            None if self.expires_s <= now_s => {
+                Err(wire::Error::new(Code::InviteExpired, "this invite has run out: ask for a new one"))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// The zone of the node that has redeemed it. The member table knows a node only once it has run.
     pub(crate) fn zone_given(&self) -> Option<String> {
         Some(MemberCert::decode(&self.redeemed.as_ref()?.1).ok()?.zone().into())
     }
+}
+
+fn unknown() -> wire::Error {
+    wire::Error::new(Code::InviteUnknown, "no such invite: ask for a new one")
 }
 
 /// All invites of this node.
@@ -138,20 +153,12 @@ impl Invites {
         issue: impl FnOnce(&Invite, &[Invite]) -> Vec<u8>,
     ) -> Result<Vec<u8>, wire::Error> {
         let mut invites = self.invites.lock();
-        let unknown = || wire::Error::new(Code::InviteUnknown, "no such invite: ask for a new one");
         let position = invites.iter().position(|invite| invite.mark == mark && invite.kind == kind);
         let position = position.ok_or_else(unknown)?;
         let invite = &invites[position];
         match &invite.redeemed {
             Some((by, cert)) if *by == key && key != NOBODY => return Ok(cert.clone()),
-            Some(_) => {
-                let message = "this invite was already used by someone else, or was cancelled: ask for a new one";
-                return Err(wire::Error::new(Code::InviteUsed, message));
-            }
-            None if invite.expires_s <= now_s => {
-                return Err(wire::Error::new(Code::InviteExpired, "this invite has run out: ask for a new one"));
-            }
-            None => {}
+            _ => invite.check_open(now_s)?,
         }
         let cert = issue(invite, &invites);
         let mut changed = invites.clone();
@@ -159,6 +166,14 @@ impl Invites {
         self.write(&changed)?;
         *invites = changed;
         Ok(cert)
+    }
+
+    /// The zone and the quota of an invite whose vault can still be redeemed.
+    pub(crate) fn terms(&self, mark: Mark, now_s: u64) -> Result<(String, u64), wire::Error> {
+        let invites = self.invites.lock();
+        let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
+        let (node, vault) = (part(InviteKind::Node)?, part(InviteKind::Vault)?);
+        vault.check_open(now_s).map(|()| (node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
     }
 
     /// Voids all parts of an invite that nobody has redeemed; durable on return. The other parts still give their

@@ -71,7 +71,8 @@ fn or_as_before(mut seen: Vec<IpAddr>, before: &[SocketAddr]) -> Vec<IpAddr> {
     seen
 }
 
-/// The addresses for the record, in the order in which peers try them. The local one is first, for neighbours.
+/// The addresses for the record, in the order in which peers try them. The local one is first, for neighbours. But if
+/// the members meet only in a private network, such as Tailscale's, that address is first: tokens and sheets take it.
 fn worth_telling(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: Vec<IpAddr>) -> Vec<IpAddr> {
     seen.retain(|seen| match (*seen, own_ipv6) {
         // Peers see a temporary address that changes daily. Only a unique local address gets translated.
@@ -79,7 +80,14 @@ fn worth_telling(own_ipv4: Option<IpAddr>, own_ipv6: Option<IpAddr>, mut seen: V
         (IpAddr::V6(seen), _) => !seen.is_unicast_link_local(),
         (seen, _) => Some(seen) != own_ipv4,
     });
-    let ips: Vec<IpAddr> = own_ipv4.into_iter().chain(own_ipv6).chain(seen).collect();
+    let is_elsewhere = |seen: &IpAddr| match (seen, own_ipv4) {
+        // A router that loops a neighbour's call back puts its own address on it.
+        (IpAddr::V4(seen), Some(IpAddr::V4(own))) => seen.octets()[..3] != own.octets()[..3],
+        _ => false,
+    };
+    let is_private = !own_ipv4.iter().chain(&seen).any(|ip| is_global_ipv4(*ip));
+    let first = seen.iter().position(is_elsewhere).filter(|_| is_private).map(|at| seen.remove(at));
+    let ips: Vec<IpAddr> = first.into_iter().chain(own_ipv4).chain(own_ipv6).chain(seen).collect();
     if ips.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { ips }
 }
 
@@ -95,6 +103,9 @@ mod tests {
             ("", "fd00::2", "2001:db8::7 fd00::77", "fd00::2 2001:db8::7"),
             ("203.0.113.7", "", "203.0.113.7 fe80::7", "203.0.113.7"),
             ("", "", "", "127.0.0.1"),
+            ("192.168.2.2", "", "100.64.0.2 192.168.2.2", "100.64.0.2 192.168.2.2"),
+            ("192.168.2.2", "", "100.64.0.2 203.0.113.7", "192.168.2.2 100.64.0.2 203.0.113.7"),
+            ("192.168.2.2", "", "192.168.2.1", "192.168.2.2 192.168.2.1"),
         ] {
             assert_eq!(worth_telling(ipv4.parse().ok(), ipv6.parse().ok(), ips(seen)), ips(told));
         }

@@ -204,6 +204,7 @@ fn facts(core: &Core, view: &View) -> Facts {
         before: view.table.way(&view.me),
         go_betweens: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
+        open: view.table.members().filter(|record| view.table.way(&record.node()).is_open()).count(),
     }
 }
 

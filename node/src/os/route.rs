@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
+use potluck_proto::whereabouts::is_global;
+
 use crate::os::{self, network_table};
 
 /// Flags of IPv6 addresses that should not be advertised: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
@@ -76,6 +78,28 @@ pub fn own_address(family: Family) -> Option<IpAddr> {
         IpAddr::V6(ip) if ip.is_unicast_link_local() || ip.is_loopback() => None,
         IpAddr::V6(ip) => Some(lasting(ip, &network_table("if_inet6")).into()),
         ip => Some(ip),
+    }
+}
+
+/// Whether this machine has that address in a private network besides its home's, as with Tailscale or WireGuard.
+#[must_use]
+pub fn is_in_private_network(ip: IpAddr) -> bool {
+    let is_usual =
+        ip.is_loopback() || ip.is_unspecified() || [Family::V4, Family::V6].map(own_address).contains(&Some(ip));
+    !is_usual && !is_global(ip) && own_address(Family::V4).is_some() && source(ip) == Some(ip)
+}
+
+/// What a person has to do in this machine's router, so that others can dial this UDP port.
+#[must_use]
+pub fn how_to_forward(port: u16) -> String {
+    match Route::find(Family::V4).filter(|route| !is_global(route.own)) {
+        Some(Route { own, router, .. }) => format!(
+            "open your router's settings at http://{router}/, and find \"port forwarding\" or \"port sharing\". There, \
+             forward UDP port {port} to {own}, port {port}, and let this machine keep that address"
+        ),
+        None => format!(
+            "allow UDP port {port} in this machine's firewall, and forward UDP port {port} in any router before it"
+        ),
     }
 }
 

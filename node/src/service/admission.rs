@@ -159,7 +159,7 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
         Claimed::Vault => Some(InviteKind::Vault),
         Claimed::Return if core.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
         Claimed::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
-        Claimed::Nothing => None,
+        Claimed::Nothing | Claimed::Preview => None,
         Claimed::Device => {
             let sealed = core.blocking(move |core| core.parcels.get(token)).await.map_err(internal)?;
             let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
@@ -171,6 +171,11 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
         let mark = Mark::of_name(token);
         if let Some(kind) = kind {
             return admit(core, mark, kind, key, zone, claimed == Claimed::Return).await;
+        }
+        if claimed == Claimed::Preview {
+            let terms = core.blocking(move |core| core.invites.terms(mark, (core.clock)() / 1000));
+            let ((zone, quota), table) = (terms.await.map_err(internal)??, view.table.for_newcomer(view.contacts()));
+            return Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }));
         }
         core.blocking(move |core| core.invites.use_up(mark)).await.map_err(internal)??;
         return Ok(reply::Kind::Redeemed(wire::Redeemed::default()));
@@ -246,6 +251,7 @@ async fn admit(
     Ok(reply::Kind::Redeemed(wire::Redeemed {
         cert: cert.into(),
         table: Some(view.table.for_newcomer(view.contacts())),
+        ..Default::default()
     }))
 }
 

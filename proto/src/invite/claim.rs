@@ -27,6 +27,8 @@ pub enum Claimed {
     Nothing = 4,
     /// Nothing new, for a vault of this cluster. The token's node takes the place of the vault's absent machine.
     Return = 5,
+    /// Nothing yet: the holder wants to see the members and the terms first.
+    Preview = 6,
 }
 
 /// A claim whose signature was checked.
@@ -63,6 +65,7 @@ impl Claim {
             3 => Claimed::Device,
             4 => Claimed::Nothing,
             5 => Claimed::Return,
+            6 => Claimed::Preview,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
         let (key, zone) = (decoder.id("key")?, decoder.text("zone", ZONE_LIMIT)?.into());

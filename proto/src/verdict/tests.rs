@@ -54,7 +54,7 @@ impl World {
         nodes.iter().map(|node| mark(&self.ids[*node].0)).collect()
     }
 
-    /// What node `me` reports of `stripes` of 12 MiB, of which half the shards are spare, while some nodes are `off`.
+    /// What node `me` reports of `stripes` of 12 MB, of which half the shards are spare, while some nodes are `off`.
     fn count(&self, me: usize, stripes: &[Vec<usize>], off: &[usize]) -> StatusReply {
         let source = |(number, node): (usize, &NodeId)| Source {
             node: first_eight(&node.0),
@@ -67,7 +67,7 @@ impl World {
         let set = |holders: &Vec<usize>| HolderSet {
             holders: holders.iter().map(|node| *node as u32).collect(),
             needed: holders.len() as u32 / 2,
-            bytes: 12 << 20,
+            bytes: 12_000_000,
             ..HolderSet::default()
         };
         let vault =
@@ -167,26 +167,26 @@ fn each_situation_has_its_sentence() {
         (lost().change([0], repairs), "Yes, and repair puts back what was on the disk of D: 40 minutes left."),
         (
             one(&[3], &[3]).change([0], short(Reason::Full)),
-            "Careful: one more machine may fail, after that 12 MiB of one vault cannot be read. The machine D is \
+            "Careful: one more machine may fail, after that 12 MB of one vault cannot be read. The machine D is \
              away. Repair needs room: ask for more space.",
         ),
         (
             one(&[], &[]).change([0], short(Reason::CutOff)),
             "Yes, but repair cannot go on. Any two machines may fail. Some machines miss each other",
         ),
-        (one(&[], &[2, 3]), "Careful: if one more machine fails, 12 MiB of one vault cannot be read."),
-        (unspared(1), "Careful: if one more machine fails, 12 MiB of one vault may be lost. One machine cannot keep"),
-        (unspared(2), "Careful: if one more machine fails, 12 MiB of one vault may be lost. Its owner should run"),
+        (one(&[], &[2, 3]), "Careful: if one more machine fails, 12 MB of one vault cannot be read."),
+        (unspared(1), "Careful: if one more machine fails, 12 MB of one vault may be lost. One machine cannot keep"),
+        (unspared(2), "Careful: if one more machine fails, 12 MB of one vault may be lost. Its owner should run"),
         (one(&[], &[]).change([0], |status| status.stripes_malformed = 1), "Careful: some data cannot be repaired."),
         (EIGHT.with(&[(0..6).collect()], &[], &[4, 5, 6, 7]), "Careful: only 4 of 8 machines can be reached"),
         (
             one(&[], &[1, 2, 3]),
-            "No: 12 MiB of one vault cannot be read until at least one of these machines is back: B, C and D.",
+            "No: 12 MB of one vault cannot be read until at least one of these machines is back: B, C and D.",
         ),
-        (one(&[], &[0, 1, 2, 3]), "No: 12 MiB of one vault cannot be read until at least two of these machines are"),
+        (one(&[], &[0, 1, 2, 3]), "No: 12 MB of one vault cannot be read until at least two of these machines are"),
         (
             one(&[7], &[7]).change_all(|status| set(status).holders.clear()),
-            "No: 12 MiB of one vault cannot be read, as too many of its pieces are lost.",
+            "No: 12 MB of one vault cannot be read, as too many of its pieces are lost.",
         ),
         (EIGHT.clone(), "Not known: no machine answers."),
     ]);
@@ -206,7 +206,7 @@ fn a_holder_counts_only_while_it_has_kept_what_it_told_of() {
         (one(&[], &[]).change(1..4, restarts), COUNTING),
         (one(&[], &[]).change(1..4, loses(long_mark(&VAULT), 10)), "Not known: so many machines have just gone"),
         (one(&[], &[2, 3]).change([1], restarts), "Not known: so many machines have just gone"),
-        (one(&[], &[1, 2, 3]).change([0], restarts), "No: about 12 MiB or more of one vault cannot be read"),
+        (one(&[], &[1, 2, 3]).change([0], restarts), "No: about 12 MB or more of one vault cannot be read"),
     ]);
 }
 
@@ -228,7 +228,7 @@ fn a_count_that_is_being_made_raises_no_alarm_and_hides_none_for_long() {
              complete count was 10 minutes ago.",
         ),
         (one(&[], &[]).change([4], cut_off), "Yes. Any two machines may fail."),
-        (one(&[], &[]).change([4], |status| set(status).holders.clear()), "No: 12 MiB"),
+        (one(&[], &[]).change([4], |status| set(status).holders.clear()), "No: 12 MB"),
         (one(&[], &[]).change_all(|it| (set(it).holders, set(it).is_doubtful) = (vec![0], true)), "Not known: so"),
     ]);
 }
@@ -263,7 +263,8 @@ fn a_yes_needs_counts_that_list_every_stripe() {
 #[test]
 fn the_rest_of_the_sets_bounds_the_answer_and_proves_no_loss() {
     let rest = |now: &[usize]| {
-        let all = HolderSet { holders: (0..8).collect(), needed: 6, bytes: 1 << 20, is_doubtful: false, is_rest: true };
+        let all =
+            HolderSet { holders: (0..8).collect(), needed: 6, bytes: 1_000_000, is_doubtful: false, is_rest: true };
         one(&[], now).change_all(|status| count(status).vaults[0].sets.push(all.clone()))
     };
     expect([
@@ -277,10 +278,10 @@ fn the_rest_of_the_sets_bounds_the_answer_and_proves_no_loss() {
 fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
     let (mut world, other) = (one(&[], &[]), VaultId([8; 32]));
     world.table.add_vault(VaultCert::issue(&cluster_key(), other, 0, 0));
-    let sets = vec![HolderSet { holders: vec![4], needed: 2, bytes: 1 << 20, ..HolderSet::default() }];
+    let sets = vec![HolderSet { holders: vec![4], needed: 2, bytes: 1_000_000, ..HolderSet::default() }];
     let lost = VaultCount { vault: long_mark(&other), sets, ..VaultCount::default() };
     let world = world.change_all(|status| count(status).vaults.push(lost.clone()));
-    let no = "No: 1 MiB of one vault cannot be read, as too many of its pieces are lost.";
+    let no = "No: 1 MB of one vault cannot be read, as too many of its pieces are lost.";
     assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
     let each = Overview::by_vault(&world.table, world.heard(), None);
     assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), Answer::No));

@@ -179,7 +179,7 @@ fn looking_changes_nothing_and_says_what_is_there() {
     said(&made.run(&["fsck"]), SOUND, &sound);
     said(&run(&["fsck"], &made.folder()), SOUND, &sound);
     let words =
-        ["segments     1, 1 sealed", "5 wanted", "6 shard, 1 delete, 1 trash", "4.9 KiB", "page cache", "left free"];
+        ["segments     1, 1 sealed", "5 wanted", "6 shard, 1 delete, 1 trash", "5 kB", "page cache", "left free"];
     said(&made.run(&["store", "stats"]), SOUND, &words);
     said(&run(&["store", "stats"], &made.folder()), SOUND, &words);
     let stats: Value = serde_json::from_str(&said(&made.run(&["store", "stats", "--json"]), SOUND, &[])).unwrap();
@@ -265,7 +265,7 @@ fn clusters_can_be_planned_and_simulated() {
     let folder = tempfile::tempdir().unwrap();
     let (program, trace, plot) = (program().unwrap(), folder.path().join("trace"), folder.path().join("plot.svg"));
     let cluster = |words: &str| clean(&program).arg("cluster").args(words.split(' ')).output().unwrap();
-    let table = said(&cluster("plan --nodes 30 --online 80% --goal 99.9%"), SOUND, &["a file of 1 GiB"]);
+    let table = said(&cluster("plan --nodes 30 --online 80% --goal 99.9%"), SOUND, &["a file of 1.1 GB"]);
     let schemes: Vec<&str> = table.lines().skip(2).filter_map(|line| line.split(' ').next()).collect();
     assert!(schemes.contains(&"8+12") && !schemes.contains(&"9+9"), "{table}");
     let refused = cluster("plan --nodes 4 --online 80% --goal 99.99%");

@@ -340,7 +340,7 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         // Three holders try in turn, with all three stripes, after 1, 2, 4, ... minutes.
         assert!((1..=3 * 3 * 8).contains(&(read / DATA as u64)), "seed {}: {read} bytes for nothing", seed());
         until(&cluster, seconds(600), &[("full", 3)]).await;
-        let risk = "Careful: one more machine may fail, after that 24 MiB of one vault cannot be read.";
+        let risk = "Careful: one more machine may fail, after that 25.2 MB of one vault cannot be read.";
         assert_eq!(says(&cluster, 0, risk, &[]).await["verdict"]["advice"], "Repair needs room: ask for more space.");
         cluster.stop(4).await;
         cluster.offer(4, 1 << 30);

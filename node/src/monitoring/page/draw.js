@@ -19,8 +19,8 @@ const DATE = new Intl.DateTimeFormat([], { month: "short", day: "numeric", hour:
 
 // Rounds as the commands do.
 function size(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-  for (; bytes >= (units[0] === "B" ? 1024 : 999.95) && units.length > 1; units.shift()) bytes /= 1024;
+  const units = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+  for (; bytes >= 999.5 && units.length > 1; units.shift()) bytes /= 1000;
   return `${Number(bytes.toFixed(bytes < 99.95 ? 1 : 0))}\u00a0${units[0]}`;
 }
 

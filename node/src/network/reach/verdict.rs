@@ -30,6 +30,8 @@ pub(super) struct Facts {
     /// The connected go-betweens, and how many of them relay.
     pub(super) go_betweens: u64,
     pub(super) relays: u64,
+    /// The members that anybody can dial.
+    pub(super) open: usize,
 }
 
 impl Facts {
@@ -103,6 +105,9 @@ impl Facts {
             way if way.is_open() => (way, "other members have dialled it unasked".into()),
             _ if self.go_betweens == 0 => {
                 (Way::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
+            }
+            Way::Punched if self.open < 2 => {
+                (Way::Punched, format!("{KEPT_OUT} until a member introduces them, and only one can. {open}"))
             }
             Way::Punched => (Way::Punched, format!("{KEPT_OUT} until a member introduces them. Nothing needs doing")),
             _ if self.relays == 0 => {
@@ -211,6 +216,7 @@ mod tests {
             before: Way::Unknown,
             go_betweens: 2,
             relays: 2,
+            open: 2,
         }
     }
 

@@ -10,7 +10,7 @@ impl World {
         let held: Vec<_> = stripes.iter().filter(|holders| holders.contains(&me)).collect();
         for holders in &held {
             let (away, there): (Vec<usize>, Vec<usize>) = holders.iter().partition(|node| off.contains(node));
-            let share = Some(Share { bytes: (12 << 20) / there.len() as u64, vaults: vec![mark(&VAULT.0)] });
+            let share = Some(Share { bytes: 12_000_000 / there.len() as u64, vaults: vec![mark(&VAULT.0)] });
             let (k, up) = (holders.len() as u32 / 2, there.len() as u32);
             margin.narrowest = Some(2 * k);
             margin.holders.extend(self.marks(&there));
@@ -43,8 +43,8 @@ fn a_margin_is_a_lower_bound() {
         (old(&[], &[]).change([3], |status| status.uptime_ms = 100), "Yes. Any one machine may fail."),
         (old(&[], &[]).change([3], |status| status.shards = 0), "Yes. Any one machine may fail."),
         (old(&[], &[7]).change([0], |it| margin(it).possible = possible.clone()), "Yes. The machine H is away; one"),
-        (old(&[2, 3], &[2, 3]), "Careful: if one more machine fails, 12 MiB of one vault cannot be read."),
-        (old(&[1, 2, 3], &[1, 2, 3]), "No: 12 MiB of one vault cannot be read until at least one of these"),
+        (old(&[2, 3], &[2, 3]), "Careful: if one more machine fails, 12 MB of one vault cannot be read."),
+        (old(&[1, 2, 3], &[1, 2, 3]), "No: 12 MB of one vault cannot be read until at least one of these"),
         (old(&[1, 2, 3], &[]), COUNTING),
         (old(&[], &[1, 2, 3]), "Not known: so many machines have just gone"),
         (old(&[], &[0, 1, 2, 3]), HIDING),
@@ -62,15 +62,15 @@ fn roll_calls_tell_what_no_holder_can() {
     let called = |world: World, call: RollCall| world.change_all(|status| status.roll_call = Some(call.clone()));
     let found = RollCall { age_ms: 5000, keepers: EIGHT.marks(&[0]), covers_all: true, ..RollCall::default() };
     let missing = |awaited| {
-        let missing = Some(Share { bytes: 1 << 20, vaults: vec![mark(&VAULT.0)] });
+        let missing = Some(Share { bytes: 1_000_000, vaults: vec![mark(&VAULT.0)] });
         RollCall { missing, awaited: EIGHT.marks(awaited), ..found.clone() }
     };
     let narrow = |now| EIGHT.with_margins(&[vec![0, 1], vec![2, 3]], &[], now);
     let alone_on_h = RollCall { keepers: EIGHT.marks(&[7]), narrowest: Some(1), ..found.clone() };
     let wide = || EIGHT.with_margins(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
     expect([
-        (called(old(&[], &[]), missing(&[])), "No: 8 MiB of one vault cannot be read, as too many"),
-        (called(old(&[], &[7]), missing(&[7])), "No: 7 MiB of one vault cannot be read until H is back."),
+        (called(old(&[], &[]), missing(&[])), "No: 8 MB of one vault cannot be read, as too many"),
+        (called(old(&[], &[7]), missing(&[7])), "No: 7 MB of one vault cannot be read until H is back."),
         (called(old(&[], &[]), missing(&[7])), COUNTING),
         (called(old(&[2, 3], &[2, 3]), missing(&[7])), "Not known: machines have just found each other"),
         (called(narrow(&[6, 7]), found.clone()), "Yes. The machines G and H are away; one more may fail."),
