@@ -18,7 +18,7 @@ pub use self::files::{AgentError, AgentFile};
 pub use self::findings::{Finding, Findings};
 pub use self::journal::{Journal, Outcome, Run};
 pub use self::schedule::{Circumstances, Hold, Next};
-pub use self::settings::{Hours, Settings};
+pub use self::settings::{Hours, Settings, masked};
 pub use self::telling::{Letter, Told};
 
 const MINUTE_MS: u64 = 60_000;

@@ -35,6 +35,7 @@ pub use self::patterns::{Pattern, PatternError, PatternWarnings, Patterns};
 pub use self::put::{Input, Put, PutStats};
 pub use self::report::{Event, Phase, Reporter};
 pub use self::restore::{MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of};
+pub(crate) use self::restore::{WAVES, Wave};
 pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};
 pub use self::unlisted::Unlisted;

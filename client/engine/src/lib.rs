@@ -30,6 +30,8 @@ pub mod human;
 mod lru;
 #[doc(hidden)]
 pub mod os;
+#[doc(hidden)]
+pub mod recovery;
 mod released;
 pub mod session;
 pub mod tasks;

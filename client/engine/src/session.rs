@@ -340,6 +340,12 @@ impl Session {
         setup::use_up(env, invite).await
     }
 
+    /// The members and the terms of an invite, which stays unused. `None` if the inviter's version does not tell.
+    #[doc(hidden)]
+    pub async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
+        setup::preview(env, invite).await
+    }
+
     /// Sets this machine up as the device in a token, with the rights that the owner granted. Several machines may
     /// share a read-only token. The first machine to use a backup token claims it ([`SessionError::TokenUsed`]).
     pub async fn join_vault(

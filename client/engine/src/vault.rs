@@ -24,6 +24,7 @@ pub mod path;
 pub mod pointer;
 pub mod roster;
 pub mod seal;
+pub mod setup;
 pub mod sheet;
 pub mod snapshot;
 pub mod token;

@@ -22,6 +22,8 @@ pub struct Circumstances {
     pub is_metered: bool,
     /// It runs on a battery that is low.
     pub is_battery_low: bool,
+    /// A lost computer's files are on their way. That keeps to no hours.
+    pub is_recovering: bool,
 }
 
 /// Why the agent does not work now, even if work is due.
@@ -34,6 +36,7 @@ pub enum Hold {
     Metered,
     Battery,
     Hours,
+    Recovery,
 }
 
 impl Hold {
@@ -45,6 +48,7 @@ impl Hold {
             Self::Metered => "a line that is not metered",
             Self::Battery => "a fuller battery",
             Self::Hours => "its hours",
+            Self::Recovery => "your files to come back",
         }
     }
 }
@@ -73,7 +77,7 @@ impl Next {
             (now_ms < how.paused_until_ms, Hold::Paused),
             (how.is_metered && !settings.metered, Hold::Metered),
             (how.is_battery_low, Hold::Battery),
-            (!is_in_hours(now_ms), Hold::Hours),
+            (!is_in_hours(now_ms) && !how.is_recovering, Hold::Hours),
         ];
         let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
         let (last_ms, outcome) =
@@ -87,6 +91,7 @@ impl Next {
             // The clock was set back.
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
             Outcome::PutOff => last_ms,
+            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded if how.is_recovering => last_ms,
             // Each try with a missing disk makes a snapshot, so those keep to the schedule.
             Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded => {
                 slot_after(last_ms, zone, settings)

@@ -100,6 +100,13 @@ impl Settings {
     }
 }
 
+/// The mail server's address, without its password.
+#[must_use]
+pub fn masked(smtp: &str) -> String {
+    let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((login.match_indices(':').nth(1)?.0, host)));
+    parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
+}
+
 impl FromStr for Settings {
     type Err = String;
 

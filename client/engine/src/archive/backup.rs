@@ -19,6 +19,7 @@ mod stat;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -116,6 +117,8 @@ pub struct Backup<'a> {
     session: &'a Session,
     source: &'a Source<'a>,
     options: BackupOptions,
+    /// The record of this computer's set-up.
+    setup: Option<Bytes>,
     /// Counters that any thread may watch.
     pub progress: Arc<Progress>,
     /// Set this to stop reading and commit an incomplete snapshot.
@@ -133,7 +136,14 @@ pub struct Started {
 impl<'a> Backup<'a> {
     /// Sets up a backup of `source` into the session's vault.
     pub fn new(session: &'a Session, source: &'a Source<'a>, options: BackupOptions) -> Self {
-        Self { session, source, options, progress: Arc::default(), stop: Arc::default() }
+        Self { session, source, options, setup: None, progress: Arc::default(), stop: Arc::default() }
+    }
+
+    /// Lets the snapshot carry a record of this computer's set-up.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describing(self, setup: Option<Bytes>) -> Self {
+        Self { setup, ..self }
     }
 
     /// Counts what a backup on top of `state` would read. Stores nothing, and needs no [`Backup::start`].

@@ -10,6 +10,7 @@ mod metadata;
 mod places;
 mod rounds;
 mod sparse;
+mod wave;
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 
 pub use self::metadata::MetadataErrors;
 use self::rounds::{Rounds, Wanted};
+pub(crate) use self::wave::{WAVES, Wave};
 use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;

@@ -108,6 +108,18 @@ pub async fn redeem_vault(
     }
 }
 
+/// The members and the terms of a short token, which stays unused. `None` if the inviter is older than 0.4.0.
+pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<Option<wire::Redeemed>, JoinError> {
+    let invitation = Invitation::Short(token.clone());
+    match endpoint.redeem(&invitation, Claimed::Preview, "", DEADLINE).await {
+        Ok(reply::Kind::Redeemed(reply)) => Ok(Some(reply)),
+        Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
+        Err(error) if error.code() == Some(Code::BadRequest) => Ok(None),
+        Err(error) if error.code() == Some(Code::InviteExpired) => Err(JoinError::ExpiredInvite(invitation.run_out(0))),
+        Err(error) => Err(explain(&error, token.doors.len())),
+    }
+}
+
 /// Voids what nobody has redeemed of a short token.
 pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
     match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", DEADLINE).await {

@@ -162,6 +162,13 @@ pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), 
     Ok(used?)
 }
 
+pub(super) async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
+    let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
+    let shown = join::preview(&endpoint, &invite).await;
+    endpoint.close(CLOSE_DEADLINE).await;
+    Ok(shown?)
+}
+
 pub(super) async fn come_back(
     session: &Session,
     env: &Environment,

@@ -27,7 +27,13 @@ pub(super) fn sheet_doubt(session: &Session) -> Option<String> {
             || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
     };
     let found = there.iter().filter(is_found).count();
-    let old = !named.is_empty() && (there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()));
+    // From another house, only an open machine is of any use.
+    let is_open = |node: &_| table.way(node).is_open();
+    let old = match table.members().filter(|record| is_open(&record.node())).count() {
+        _ if named.is_empty() => false,
+        0 => there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
+        open => there.iter().filter(is_found).filter(|named| is_open(&named.node)).count() < open.min(2),
+    };
     old.then(|| {
         format!(
             "the recovery sheet names {found} of the cluster's {} nodes at their current addresses. If none of \

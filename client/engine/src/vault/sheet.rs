@@ -71,6 +71,25 @@ pub struct RecoverySheet {
     pub nodes: Vec<SheetNode>,
 }
 
+impl RecoverySheet {
+    /// Its names and addresses without the keys, those that work from other houses first. With the words, any one of
+    /// them is enough.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn addresses(&self) -> Vec<String> {
+        let places = |node: &SheetNode| {
+            let numeric = node.addresses.iter().take(ADDRESSES_LIMIT).copied().map(Address::Numeric);
+            Vec::from_iter(node.name.clone().into_iter().chain(numeric))
+        };
+        let mut all = Vec::from_iter(self.nodes.iter().take(NODES_LIMIT).flat_map(places));
+        all.sort_by_key(Address::is_inner);
+        let is_mixed = all.iter().any(|it| !it.is_inner());
+        all.iter()
+            .map(|it| format!("{it}{}", if is_mixed && it.is_inner() { " (only in its own house)" } else { "" }))
+            .collect()
+    }
+}
+
 /// Why a text is not a valid recovery sheet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SheetError {
@@ -136,6 +155,15 @@ impl fmt::Display for RecoverySheet {
             "# Write this down on paper and keep it where fire and thieves do not come. It is all that you need"
         )?;
         writeln!(f, "# to get your files back on a new machine. Whoever reads the words can read your files.")?;
+        writeln!(f, "#")?;
+        writeln!(
+            f,
+            "# To get them back, or if you inherit this: install Potluck and run 'potluck recover'. It asks for"
+        )?;
+        writeln!(
+            f,
+            "# the words, and for one address from behind an @ below. Any member can tell you a newer address."
+        )?;
         writeln!(f, "\nWords:")?;
         let words = self.secret.words();
         let rows = words.len().div_ceil(COLUMNS);
@@ -229,7 +257,7 @@ mod tests {
         let text = sheet([0x5a; 32], 1).to_string();
         let words = sheet([0x5a; 32], 1).secret.words();
         let wrong = text.replacen(&format!(" 1. {}", words[0]), " 1. potluck", 1);
-        let unknown = PhraseError::Unknown { line: 7, position: 1, word: "potluck".into() };
+        let unknown = PhraseError::Unknown { line: 10, position: 1, word: "potluck".into() };
         assert_eq!(wrong.parse::<RecoverySheet>(), Err(SheetError::Words(unknown)));
         let said = |right, slip| text.replacen(right, slip, 1).parse::<RecoverySheet>().unwrap_err();
         for slip in ["", "070e1", "070x15", "070e155"] {

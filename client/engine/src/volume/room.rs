@@ -194,7 +194,7 @@ impl Volume {
                     self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;
                 }
                 Fit::Full if is_stuck && self.view().changes().is_empty() => {
-                    break "the disk of the staging, in the vault's folder, is full: writing needs 40 MiB free there";
+                    break "the disk of the staging, in the vault's folder, is full: writing needs 42 MB free there";
                 }
                 Fit::Full if is_stuck => {
                     break "the staging or this machine's disk is full: 'potluck mount --status' tells what waits";

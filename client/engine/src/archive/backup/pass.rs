@@ -42,6 +42,7 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 use crate::vault::path::check_key;
+use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
 
 /// Most changes queued behind a file that is still being read.
@@ -99,6 +100,8 @@ pub(super) struct Pass<'a> {
     /// Those of the parent.
     pub(super) earlier_gaps: Gaps,
     choices: Choices,
+    /// The record of the set-up, until the first folder has taken it.
+    setup: Option<Bytes>,
     lacking: Vec<Lacking>,
     /// The paths that were reported as left out.
     reported: u64,
@@ -147,6 +150,7 @@ impl<'a> Pass<'a> {
             links: backup.source.links(),
             earlier_gaps: Gaps::default(),
             choices: Choices::of(backup.session.folder()),
+            setup: backup.setup.clone(),
             lacking: Vec::new(),
             reported: 0,
             logs: BTreeMap::new(),
@@ -398,7 +402,9 @@ impl<'a> Pass<'a> {
     ) -> Result<(), SessionError> {
         let Some(old) = self.reach(parent, &found).await? else { return Ok(()) };
         let key = Bytes::from(found.key.clone());
-        let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
+        let setup = self.setup.take_if(|_| found.metadata.is_dir());
+        let is_described = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();
+        let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found) && is_described(old));
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
         if let Some(stored) = if is_same { &old } else { &known }
             && writer.has_lost(stored).await
@@ -443,6 +449,7 @@ impl<'a> Pass<'a> {
                     Progress::add(&self.backup.progress.bytes_read, known.size);
                     (entry.size, entry.content) = (known.size, known.content);
                 }
+                setup.into_iter().for_each(|record| Setup::give(record, &mut entry));
                 self.steps.push_back(Step::Done(key, Some(entry)));
             }
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {

@@ -114,6 +114,15 @@ impl<'a> Source<'a> {
         self.walk().flatten().map(|found| found.size()).sum()
     }
 
+    /// The same as far as it is found within this time, and whether that is all.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn size_within(&self, time: std::time::Duration) -> (u64, bool) {
+        let (begun, mut walk) = (std::time::Instant::now(), self.walk());
+        let bytes = walk.by_ref().take_while(|_| begun.elapsed() < time).flatten().map(|found| found.size()).sum();
+        (bytes, walk.next().is_none())
+    }
+
     pub(super) fn walk(&self) -> Walk<'_> {
         Walk::for_backup(&self.roots, &self.filter)
     }

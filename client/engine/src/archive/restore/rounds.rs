@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::id::NodeId;
+use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
 use super::files::Files;
@@ -90,6 +91,8 @@ pub(super) struct Rounds<'a> {
     failure: Option<(Bytes, FileError)>,
     /// The keys of the logs that go with their databases, until the round has passed them.
     logs: HashSet<Bytes>,
+    /// Gets the keys whose places something else has. They are then no failure.
+    taken: Option<&'a Mutex<HashSet<Bytes>>>,
 }
 
 impl<'a> Rounds<'a> {
@@ -111,7 +114,12 @@ impl<'a> Rounds<'a> {
             named: HashSet::new(),
             failure: None,
             logs: HashSet::new(),
+            taken: None,
         }
+    }
+
+    pub(super) fn noting_taken(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
+        Self { taken: Some(taken), ..self }
     }
 
     /// Restores one file or link at exactly `place`.
@@ -312,6 +320,7 @@ impl<'a> Rounds<'a> {
         let has_newer_log = logs.iter().any(|(_, log, _)| log.exists()) && place.exists();
         self.files.make(entry.clone(), place).await?;
         if self.files.stats.kept > kept || (self.options.keep && has_newer_log) {
+            self.taken.inspect(|taken| _ = taken.lock().insert(Bytes::copy_from_slice(key)));
             return Ok(());
         }
         for log in logs {
@@ -376,6 +385,7 @@ impl<'a> Rounds<'a> {
     fn leave_out(&mut self, key: &Bytes, error: FileError) -> Result<(), FileError> {
         match error {
             _ if error.is_fatal() => return Err(error),
+            FileError::InTheWay(..) if self.taken.is_some() => _ = self.taken.map(|it| it.lock().insert(key.clone())),
             _ if self.named.contains(key) && self.failure.is_none() => self.failure = Some((key.clone(), error)),
             FileError::InUse(_) => self.reporter.report(Event::Protected(error)),
             _ => leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(&OsStr::from_bytes(key)), error),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::cert::{Revocation, Rights};
+use potluck_proto::cert::{DeviceCert, Revocation, Rights};
 use potluck_proto::charter::{DEFAULT_DELAY, Terms};
 use potluck_proto::wire;
 use rand::RngExt;
@@ -49,10 +49,22 @@ pub struct Guard {
 impl VaultFolder {
     /// Whether this is a locked machine whose key has no passphrase, and so serves at night too. It asks nobody.
     pub fn has_one_key(&self) -> Result<bool, SessionError> {
+        let Some(cert) = self.wordless_cert()? else { return Ok(false) };
+        Ok(cert.rights() == Rights::ALL && self.known_members()?.charter(&cert.vault()).is_some())
+    }
+
+    /// Whether this device can back up at night, and has no words with which to add another device for that.
+    #[doc(hidden)]
+    pub fn backs_up_itself(&self) -> Result<bool, SessionError> {
+        Ok(self.wordless_cert()?.is_some_and(|cert| cert.rights().contains(Rights::WRITE)))
+    }
+
+    /// The device's certificate, if its key file has neither a passphrase nor the vault's secret.
+    fn wordless_cert(&self) -> Result<Option<DeviceCert>, SessionError> {
         let is_bare = self.is_set_up() && self.needs_passphrase()? == Some(false);
-        let Some(file) = self.keyfile()?.filter(|_| is_bare) else { return Ok(false) };
+        let Some(file) = self.keyfile()?.filter(|_| is_bare) else { return Ok(None) };
         let (lacks_secret, cert) = (keyfile::read(&file, None)?.vault.secret().is_none(), self.certs()?.0);
-        Ok(lacks_secret && cert.rights() == Rights::ALL && self.known_members()?.charter(&cert.vault()).is_some())
+        Ok(lacks_secret.then_some(cert))
     }
 }
 

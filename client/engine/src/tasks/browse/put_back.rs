@@ -1,10 +1,11 @@
 //! Decides where a file or a folder goes when it is put back. Only [`Placing::Replace`] ever overwrites anything.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use potluck_proto::text::clip;
 
 use super::Source;
 use crate::archive::databases;
@@ -15,6 +16,12 @@ use crate::os::{FileMetadata, names};
 use crate::session::{Home, Session};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
+
+/// Most bytes of a copy's name. Disks allow 255, and a database's log adds some.
+const NAME_LIMIT: usize = 240;
+
+/// Most bytes behind the last dot that count as the type of a file.
+const EXTENSION_LIMIT: usize = 32;
 
 /// Where things go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,11 +102,31 @@ impl PutBack<'_> {
     }
 }
 
-/// For example "cat (2026-12-22).jpg".
+/// For example "cat (2026-12-22).jpg". A name that would be too long loses the end of its stem.
 fn beside(place: &Path, kind: Kind, day: &str, number: u32) -> PathBuf {
-    let extension = place.extension().filter(|_| kind != Kind::Dir);
+    let extension = place.extension().filter(|extension| kind != Kind::Dir && extension.len() <= EXTENSION_LIMIT);
     let mut name = extension.and(place.file_stem()).or(place.file_name()).unwrap_or_default().to_owned();
-    name.push(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
-    name.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
+    let mut ending = OsString::from(if number == 1 { format!(" ({day})") } else { format!(" ({day}, {number})") });
+    ending.extend(extension.into_iter().flat_map(|extension| [OsStr::new("."), extension]));
+    if name.len() + ending.len() > NAME_LIMIT {
+        name = clip(&name.to_string_lossy(), NAME_LIMIT - ending.len()).into();
+    }
+    name.push(ending);
     place.with_file_name(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_names_get_a_copy_beside_them() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in [format!("{}.jpg", "ü".repeat(125)), format!("a.{}", "b".repeat(253))] {
+            let copy = beside(&folder.path().join(&name), Kind::File, "2026-12-22", 12);
+            std::fs::write(&copy, "").unwrap();
+            let copy = copy.to_str().unwrap();
+            assert!(copy.contains(" (2026-12-22, 12)") && copy.ends_with(".jpg") == name.ends_with(".jpg"), "{copy}");
+        }
+    }
 }

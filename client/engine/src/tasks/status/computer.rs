@@ -74,6 +74,10 @@ impl Computer {
                 .then(|| format!("this computer's last backup was {} ago", human::span(Duration::from_millis(age)))),
         };
         let advice = match jobs.first() {
+            _ if jobs.iter().any(|job| job.awaits_recovery) => {
+                "Your files are still coming back, and backups begin after that: 'potluck recover' shows how far it is."
+                    .into()
+            }
             Some(job) => {
                 format!("Its first backup has not finished. If none runs now, start it with {}.", run(&job.profile))
             }

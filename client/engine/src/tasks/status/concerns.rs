@@ -62,6 +62,8 @@ pub struct ScheduledBackup {
     pub dead_timer: Option<String>,
     /// The agent is to run it, and does not run.
     pub lacks_agent: bool,
+    /// It waits until a lost computer's files are back.
+    pub awaits_recovery: bool,
 }
 
 /// A device that backs up every night, as the vault knows it. It may be another machine's.
@@ -118,7 +120,8 @@ pub(super) fn run(profile: &Path) -> String {
 /// The backups that are overdue, have failed or cannot start.
 pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms: u64) -> Vec<Concern> {
     let mut concerns: Vec<Concern> = nightlies.iter().filter_map(|nightly| nightly.overdue(jobs, now_ms)).collect();
-    for ScheduledBackup { profile, device, is_revoked, record, flaw, dead_timer, lacks_agent } in jobs {
+    for ScheduledBackup { profile, device, is_revoked, record, flaw, dead_timer, lacks_agent, awaits_recovery } in jobs
+    {
         let (name, run) = (human::path(profile), run(profile));
         let mut add = |kind, text, advice| concerns.push(Concern { kind, text, advice });
         if *is_revoked {
@@ -128,6 +131,7 @@ pub(super) fn of_backups(nightlies: &[Nightly], jobs: &[ScheduledBackup], now_ms
         }
         // For a nightly device the vault is the better witness.
         if let Some(record) = record.as_ref().filter(|_| !nightlies.iter().any(|nightly| Some(nightly.id) == *device))
+            && !awaits_recovery
             && let Some(age) = overdue(record.succeeded_ms.unwrap_or(record.since_ms), now_ms)
         {
             let advice = format!("Back up now with {run}. If it is to run no more, remove or rename that file.");

@@ -1,0 +1,226 @@
+//! The other computers that have backed up into a vault, as their snapshots show them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use potluck_proto::id::DeviceId;
+
+use crate::agent::{Settings, masked};
+use crate::archive::paths::as_stored;
+use crate::session::{ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
+use crate::vault::entry::Kind;
+use crate::vault::path;
+use crate::vault::setup::Setup;
+
+/// Most computers, and most lists of folders of each.
+const COMPUTERS: usize = 64;
+const LISTS: usize = 64;
+
+/// This computer's set-up, for its next snapshot. Every device of the vault can read that, so it has no password.
+#[must_use]
+pub fn setup_here(vault: &VaultFolder) -> Setup {
+    let text = |name: &str| {
+        let file = std::fs::File::open(vault.path().join(name)).ok()?;
+        Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
+    };
+    let home = std::env::home_dir().map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
+    let mut settings = Settings::read(vault).ok().flatten();
+    settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
+    Setup {
+        home: home.map(|home| as_stored(&home).to_string_lossy().into_owned()).unwrap_or_default(),
+        devices: devices_of(vault).map(|device| device.to_string()).collect(),
+        agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
+        choices: text("choices.json"),
+        profile: text("nightly.toml"),
+    }
+}
+
+fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
+    [Some(vault.clone()), vault.nightly_device()].into_iter().flatten().flat_map(|folder| folder.device())
+}
+
+/// The newest snapshot of one list of folders.
+#[derive(Debug, Clone)]
+pub(super) struct List {
+    pub(super) kept: ListedSnapshot,
+    /// A complete snapshot has this list. An unfinished one after it has all its files.
+    pub(super) is_whole: bool,
+}
+
+/// A computer other than this one.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct LostComputer {
+    /// Its devices.
+    pub devices: BTreeSet<DeviceId>,
+    /// The device of its last backup is revoked.
+    pub is_revoked: bool,
+    /// Its backups are those of the vault's owner. If not, it was added with fewer rights, perhaps for a friend.
+    pub is_owners: bool,
+    /// Its set-up, and the paths that this backs up. Versions before 0.4.0 recorded none.
+    pub setup: Option<(Setup, Vec<Bytes>)>,
+    /// Newest first. There is at least one.
+    pub(super) lists: Vec<List>,
+}
+
+async fn setup_in(session: &Session, state: &State, kept: &ListedSnapshot) -> Result<Option<Setup>, SessionError> {
+    let reader = session.reader(&state.at(&kept.snapshot));
+    let mut scan = reader.scan(Bytes::new());
+    while let Some((_, entry)) = scan.next().await? {
+        if entry.kind == Kind::Dir {
+            return Ok(Setup::of(&entry));
+        }
+    }
+    Ok(None)
+}
+
+impl LostComputer {
+    /// Those with one of these snapshots, which are sorted by time. The one that has backed up last comes first.
+    pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
+        let (own, mut all) = (BTreeSet::from_iter(devices_of(session.folder())), Vec::<Self>::new());
+        let (table, vault) = (session.cluster().members().table(), session.vault_id());
+        let is_of_files = |kept: &&ListedSnapshot| {
+            let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
+            kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
+        };
+        for kept in kept.iter().rev().filter(is_of_files) {
+            let device = kept.by.or(kept.snapshot.device);
+            let has_made = |it: &Self| device.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
+            let number = all.iter().position(has_made).unwrap_or(all.len());
+            if device.is_some_and(|by| own.contains(&by)) || number == COMPUTERS {
+                continue;
+            }
+            if number == all.len() {
+                all.push(Self {
+                    devices: device.into_iter().collect(),
+                    is_owners: kept.by.is_none() || session.owns(kept),
+                    is_revoked: device.is_some_and(|device| table.has_revoked(vault, device)),
+                    setup: None,
+                    lists: Vec::new(),
+                });
+            }
+            if all[number].add(kept, kept.snapshot.complete) && all[number].setup.is_none() {
+                // The restore itself says what cannot be read.
+                let setup = match setup_in(session, state, kept).await {
+                    Err(error) if is_loss(&error) && session.nodes_away().await.is_empty() => None,
+                    setup => setup?,
+                };
+                all[number].setup = setup.map(|setup| (setup, kept.snapshot.paths.clone()));
+            }
+        }
+        Ok(Self::joined(all, &own))
+    }
+
+    /// The devices that its set-up names. A device with fewer rights must not speak for others.
+    fn named(&self) -> BTreeSet<DeviceId> {
+        let setup = self.setup.iter().filter(|_| self.is_owners);
+        setup.flat_map(|(setup, _)| setup.devices.iter().take(2)).flat_map(|id| id.parse()).collect()
+    }
+
+    /// Whether these are one computer's own key and its key for the night. Its set-up names both, if it has one.
+    fn is_twin_of(&self, other: &Self) -> bool {
+        let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.named());
+        let are_two_kinds = self.last().by.is_some() != other.last().by.is_some() && self.is_owners && other.is_owners;
+        are_two_kinds && self.host() == other.host() && admits(self, other) && admits(other, self)
+    }
+
+    /// Makes computers of devices. It leaves this computer's `own` out.
+    fn joined(devices: Vec<Self>, own: &BTreeSet<DeviceId>) -> Vec<Self> {
+        let known = BTreeSet::from_iter(devices.iter().flat_map(|it| &it.devices).chain(own).copied());
+        let mut all = Vec::<Self>::new();
+        for older in devices {
+            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_twin_of(&older)) else {
+                all.push(older);
+                continue;
+            };
+            let mut lists = [std::mem::take(&mut newer.lists), older.lists].concat();
+            lists.sort_by_key(|list| std::cmp::Reverse(list.kept.snapshot.time_ms));
+            lists.iter().for_each(|list| _ = newer.add(&list.kept, list.is_whole));
+            newer.devices.extend(older.devices);
+            newer.setup = newer.setup.take().or(older.setup);
+        }
+        // An own key that has never backed up belongs to the computer too.
+        all.iter_mut().for_each(|it| it.devices.extend(it.named().difference(&known)));
+        all
+    }
+
+    /// Takes an older snapshot into account. Returns whether it is the newest of its list.
+    pub(super) fn add(&mut self, kept: &ListedSnapshot, is_whole: bool) -> bool {
+        if let Some(newer) = self.lists.iter_mut().find(|list| list.kept.snapshot.paths == kept.snapshot.paths) {
+            newer.is_whole |= is_whole;
+            return false;
+        }
+        let has_room = self.lists.len() < LISTS;
+        self.lists.extend(has_room.then(|| List { kept: kept.clone(), is_whole }));
+        has_room
+    }
+
+    /// Its newest snapshot.
+    #[must_use]
+    pub fn last(&self) -> &ListedSnapshot {
+        &self.lists[0].kept
+    }
+
+    /// Its name.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.last().snapshot.host
+    }
+
+    /// The newest snapshot of its nightly backup, or else its largest. Its successor backs the same folders up.
+    #[must_use]
+    pub fn main(&self) -> &ListedSnapshot {
+        let mut all = self.lists.iter().map(|list| &list.kept);
+        let main = match &self.setup {
+            Some((_, paths)) => all.find(|kept| kept.snapshot.paths == *paths),
+            None => all.rev().max_by_key(|kept| kept.snapshot.size()),
+        };
+        main.unwrap_or(self.last())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vault::snapshot::Snapshot;
+
+    /// A device whose set-up `names` these, if it has one. Those with even numbers are for the night.
+    fn device(number: u8, host: &str, names: &[u8]) -> LostComputer {
+        let (id, paths) = (DeviceId([number; 32]), vec![Bytes::from(format!("/{number}"))]);
+        let snapshot = Snapshot { host: host.into(), paths: paths.clone(), ..Snapshot::default() };
+        let kept = ListedSnapshot {
+            id: String::new(),
+            key: Bytes::new(),
+            snapshot,
+            by: (number.is_multiple_of(2)).then_some(id),
+        };
+        let devices = names.iter().map(|number| DeviceId([*number; 32]).to_string()).collect();
+        let setup = (!names.is_empty()).then(|| (Setup { devices, ..Setup::default() }, paths));
+        LostComputer {
+            devices: [id].into(),
+            is_revoked: false,
+            is_owners: true,
+            setup,
+            lists: vec![List { kept, is_whole: true }],
+        }
+    }
+
+    fn joined(devices: Vec<LostComputer>) -> Vec<Vec<u8>> {
+        let all = LostComputer::joined(devices, &BTreeSet::new());
+        all.iter().map(|it| it.devices.iter().map(|id| id.0[0]).collect()).collect()
+    }
+
+    #[test]
+    fn a_backup_by_hand_and_the_nightly_one_are_one_computer() {
+        assert_eq!(joined(vec![device(1, "a", &[]), device(2, "a", &[1, 2])]), [[1, 2]]);
+        assert_eq!(joined(vec![device(2, "a", &[]), device(1, "a", &[])]), [[1, 2]]);
+        assert_eq!(joined(vec![device(2, "a", &[1, 2])]), [[1, 2]]);
+    }
+
+    #[test]
+    fn neither_a_name_nor_a_thiefs_word_makes_two_computers_one() {
+        assert_eq!(joined(vec![device(1, "a", &[]), device(3, "a", &[])]), [[1], [3]]);
+        assert_eq!(joined(vec![device(2, "a", &[1, 2]), device(1, "a", &[1])]), [[2], [1]]);
+        assert_eq!(joined(vec![device(2, "a", &[1, 2]), device(1, "b", &[])]), [[2], [1]]);
+    }
+}

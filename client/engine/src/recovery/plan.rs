@@ -1,0 +1,131 @@
+//! Chooses the snapshots that bring a computer back, and says what they lack.
+//!
+//! The newest backup of a path comes first, and older ones add what it has left out. Only the nightly backup hides
+//! older ones, so that deleted files stay deleted.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::computers::{List, LostComputer};
+use super::places::{Places, below, usual_home};
+use crate::archive::size_of;
+use crate::human;
+use crate::session::{Session, SessionError, State};
+
+/// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
+const STALE_MS: u64 = 8 * 86_400_000;
+
+/// One backed-up path, and the snapshot that it comes from.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) snapshot: String,
+    pub(super) path: Vec<u8>,
+    /// Paths below it that only other parts bring.
+    pub(super) without: Vec<Vec<u8>>,
+    /// Paths of newer parts. A file whose place is taken there is an older version, and is not put aside.
+    pub(super) newer: Vec<Vec<u8>>,
+}
+
+/// What a recovery is to do.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The lost computer's name.
+    pub host: String,
+    /// Its last backup, in milliseconds since 1970.
+    pub backup_ms: u64,
+    /// Where the files go.
+    pub places: Places,
+    /// Their size in bytes. Where two backups overlap, it is too large.
+    pub total: u64,
+    /// Sentences on what does not come back.
+    pub notes: Vec<String>,
+    /// The backups lack some of the computer's files.
+    pub is_partial: bool,
+    pub(super) parts: Vec<Part>,
+}
+
+/// A list's outermost paths. The home folder stands apart, as it may go elsewhere than what lies around it.
+fn roots(list: &List, home: &[u8]) -> Vec<Vec<u8>> {
+    let mut paths = Vec::from_iter(list.kept.snapshot.paths.iter().map(|path| path.to_vec()));
+    paths.sort_by(|left, right| left.split(|byte| *byte == b'/').cmp(right.split(|byte| *byte == b'/')));
+    paths.dedup_by(|path, outer| below(path, outer).is_some());
+    if !home.is_empty() && paths.iter().any(|path| below(home, path).is_some_and(|rest| !rest.is_empty())) {
+        paths.insert(0, home.to_vec());
+    }
+    paths
+}
+
+impl Plan {
+    /// Brings a computer's files into this `home`. Other folders keep their places if the user `may_write` there.
+    ///
+    /// If it `is_doubted`, a thief may have made its last backups.
+    pub async fn of(
+        (session, state): (&Session, &State),
+        computer: &LostComputer,
+        (home, is_doubted): (&Path, bool),
+        may_write: impl Fn(&Path) -> bool,
+    ) -> Result<Self, SessionError> {
+        let main = computer.main();
+        let recorded = computer.setup.as_ref().map(|(setup, _)| setup.home.clone());
+        let old_home =
+            recorded.or_else(|| main.snapshot.paths.iter().find_map(|it| usual_home(it))).unwrap_or_default();
+        let size = async |list: &List, path: &[u8]| {
+            let reader = session.reader(&state.at(&list.kept.snapshot));
+            let Some((key, entry)) = reader.lookup(path).await? else { return Ok(None) };
+            size_of(&reader, &key, &entry).await.map(Some)
+        };
+        let (mut parts, mut notes, mut total, mut is_partial) = (Vec::<Part>::new(), Vec::new(), 0, false);
+        // The nightly backup once it is passed, if it is whole.
+        let mut hiding: Option<&List> = None;
+        for list @ List { kept, is_whole } in &computer.lists {
+            let (id, date, newer) = (human::short(&kept.id), human::date(kept.snapshot.time_ms), parts.len());
+            for path in roots(list, old_home.as_bytes()) {
+                let (name, hidden) = (human::name(&path), hiding.map(|it| roots(it, b"")).unwrap_or_default());
+                if let Some(main) = hiding.filter(|_| hidden.iter().any(|other| below(&path, other).is_some()))
+                    && size(main, &path).await?.is_some()
+                {
+                    continue;
+                }
+                if hiding.is_some() && kept.snapshot.time_ms.saturating_add(STALE_MS) < main.snapshot.time_ms {
+                    notes.push(format!(
+                        "{name} was last backed up on {date}, and stays there: 'potluck restore {id}' has it."
+                    ));
+                    continue;
+                }
+                let Some(mut bytes) = size(list, &path).await? else { continue };
+                let others = parts[newer..].iter().map(|part| part.path.clone()).chain(hidden);
+                let without =
+                    Vec::from_iter(others.filter(|other| below(other, &path).is_some_and(|it| !it.is_empty())));
+                for other in &without {
+                    bytes = bytes.saturating_sub(size(list, other).await?.unwrap_or(0));
+                }
+                let overlaps = |other: &&Part| below(&path, &other.path).or(below(&other.path, &path)).is_some();
+                let newer = parts[..newer].iter().filter(overlaps).map(|part| part.path.clone()).collect();
+                parts.push(Part { snapshot: kept.id.clone(), path, without, newer });
+                total += bytes;
+            }
+            if parts.len() > newer || kept == main {
+                let gaps = session.gaps(state, &kept.snapshot).await;
+                let unfinished =
+                    (!is_whole).then(|| format!("The backup of {date} never finished, so some files are not in it."));
+                is_partial |= !is_whole || gaps.open().any(|gap| gap.stand_ins < gap.count);
+                notes.extend(unfinished);
+                notes.extend(gaps.text(|_| true).map(|gaps| format!("The backup of {date} has a gap: {gaps}.")));
+            }
+            hiding = hiding.or((kept == main && *is_whole).then_some(list));
+        }
+        let (host, backup_ms, paths) =
+            (computer.host(), computer.last().snapshot.time_ms, parts.iter().map(|it| &it.path));
+        let places = Places::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
+        Ok(Self { host: host.into(), backup_ms, places, total, notes, is_partial, parts })
+    }
+
+    /// Each backed-up path, with its place on this computer.
+    #[must_use]
+    pub fn moves(&self) -> Vec<(String, std::path::PathBuf)> {
+        let paths = std::collections::BTreeSet::from_iter(self.parts.iter().map(|part| &part.path));
+        paths.into_iter().map(|path| (human::name(path), self.places.of(path))).collect()
+    }
+}
