@@ -17,6 +17,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{SessionError, VaultFolder};
 
+/// The page sets this variable for the commands that it starts. They ask the desktop for rights, and not sudo.
+pub(crate) const FOR_PAGE: &str = "POTLUCK_FOR_PAGE";
+
 fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }

@@ -30,6 +30,7 @@ mod terminal;
 mod upkeep;
 mod vault;
 
+use std::ffi::OsString;
 use std::future::Future;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -64,6 +65,9 @@ enum Command {
     /// Start a new cluster, and set this machine up as 'join' does
     #[cfg(feature = "embedded")]
     Found(setup::Setup),
+    /// Get a lost computer's files and settings back onto this one, with your 24 words
+    #[cfg(feature = "embedded")]
+    Recover(setup::Recover),
     /// Print a token with which a friend joins
     #[cfg(feature = "embedded")]
     Invite(setup::Invite),
@@ -185,6 +189,8 @@ impl Command {
             #[cfg(feature = "embedded")]
             Self::Invite(command) => &command.options,
             #[cfg(feature = "embedded")]
+            Self::Recover(command) => &command.options,
+            #[cfg(feature = "embedded")]
             Self::Leave(command) => &command.options,
             Self::Status(command) => &command.options,
             Self::Gaps(command) => &command.options,
@@ -244,7 +250,9 @@ impl Command {
             Self::Node(_) | Self::Demo(_) => return None,
             // These ask questions and wait for other programs, so the signal itself must end them.
             #[cfg(feature = "embedded")]
-            Self::Join(_) | Self::Found(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => return None,
+            Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => {
+                return None;
+            }
             Self::Mount(command) if command.mounts() => return None,
             Self::Mount(_) | Self::Umount(_) => "No change is lost: 'potluck mount --status' shows what still waits.",
             Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
@@ -311,7 +319,11 @@ fn parse_and_run() -> std::process::ExitCode {
     let command = help::brief(Arguments::command());
     #[cfg(feature = "embedded")]
     let command = setup::with_own_node(command);
-    let matches = command.get_matches();
+    let words =
+        if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
+    let matches = command
+        .try_get_matches_from::<Vec<OsString>, _>(words)
+        .unwrap_or_else(|error| help::with_tip(error, &Arguments::command()).exit());
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let root = arguments.options.clone();
     let screen = Screen::real(arguments.all_options());
@@ -366,6 +378,8 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Join(args) => setup::join(&context()?, args).await,
             #[cfg(feature = "embedded")]
             Command::Found(args) => setup::found(&context()?, args).await,
+            #[cfg(feature = "embedded")]
+            Command::Recover(args) => Box::pin(setup::recover(&context()?, args)).await,
             #[cfg(feature = "embedded")]
             Command::Invite(args) => setup::invite(&context()?, &args),
             #[cfg(feature = "embedded")]

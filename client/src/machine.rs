@@ -1,9 +1,11 @@
 //! What Potluck sets up on this machine: a node with its service, a vault, and a nightly backup with its agent.
 //!
-//! `join` and `leave` hold the order of the steps and their guards. Nothing here asks or prints. A front end brings
-//! the answers, and finds the words for each notice and the advice for each error.
+//! `ways` holds the questions of a set-up, and `join` and `leave` the order of the steps and their guards. Nothing here
+//! reads a terminal or prints. A front end presents the questions, and finds the words for each notice and error.
 
 pub(crate) mod agent;
+#[cfg(feature = "embedded")]
+mod container;
 mod error;
 #[cfg(feature = "embedded")]
 pub(crate) mod host;
@@ -20,10 +22,22 @@ pub(crate) mod node;
 pub(crate) mod os;
 #[cfg(feature = "embedded")]
 mod retiring;
+#[cfg(feature = "embedded")]
+pub(crate) mod rights;
 pub(crate) mod scheduled;
 #[cfg(feature = "embedded")]
 pub(crate) mod service;
 mod waiting;
+#[cfg(feature = "embedded")]
+pub(crate) mod ways;
 
 pub(crate) use self::error::{MachineError, Obstacle};
 pub(crate) use self::os::power;
+
+/// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
+const OWN_NODE: &str = ".node";
+
+/// Whether `join` has set a node up for the vaults in this folder.
+pub(crate) fn has_node(home: &std::path::Path) -> bool {
+    home.join(OWN_NODE).symlink_metadata().is_ok()
+}

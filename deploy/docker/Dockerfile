@@ -1,4 +1,4 @@
-# A node in a container. Build it from the root of the source tree:
+# A node in a container, or with nas.yaml a whole member. Build it from the root of the source tree:
 #
 #     docker build -t potluck -f deploy/docker/Dockerfile .
 #
@@ -14,10 +14,14 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     cargo build --locked --profile dist && cp target/dist/potluck /potluck
 
 FROM debian:bookworm-slim
-RUN groupadd --system --gid 4701 potluck \
+# Notices by webhook and mail need root certificates, and the hour of the backup a time zone.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates tzdata \
+    && rm -rf /var/lib/apt/lists/* \
+    && groupadd --system --gid 4701 potluck \
     && useradd --system --uid 4701 --gid potluck --home-dir /data --shell /usr/sbin/nologin potluck \
     && install -d -o potluck -g potluck -m 0700 /data
 COPY --from=build /potluck /usr/local/bin/potluck
+COPY deploy/docker/keep-node /usr/local/bin/keep-node
 # Numbers let Kubernetes verify that this is not root.
 USER 4701:4701
 VOLUME /data

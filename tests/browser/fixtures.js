@@ -13,7 +13,7 @@ const VERDICTS = {
     may_fail: 2,
   },
   careful: {
-    text: "Careful: one more machine may fail, after that 3 GiB of two vaults cannot be read.",
+    text: "Careful: one more machine may fail, after that 3 GB of two vaults cannot be read.",
     advice: "Repair needs room: ask for more space.",
     may_fail: 1,
   },

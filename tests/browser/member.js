@@ -97,7 +97,7 @@ test("folders are ticked, and the settings are saved", async () => {
   for (const name of ["Photos", "Papers"]) await press(label(name), "Space");
   await press(button("Folders in Papers"));
   await press(label("Private"), "Space");
-  await says(page, "tree", /Papers4\.\d+ MiB/);
+  await says(page, "tree", /Papers[45](\.\d+)? MB/);
   await page.getByLabel("Leave out these names").fill("*.tmp");
   await page.getByLabel("Send at most").fill("quick");
   await press(button(/^Save$/));

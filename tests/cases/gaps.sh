@@ -151,7 +151,7 @@ case_a_backup_that_does_not_fit_stores_the_small_files() {
     head -c 9M /dev/urandom >f/1-film
     for n in 1 2 3 4 5 6; do head -c 900k /dev/urandom >"f/2-photo$n"; done
     ends 1 potluck backup f
-    says 'no room for 1 file of 9 MiB'
+    says 'no room for 1 file of 9.4 MB'
     same "$(potluck find '2-photo*' --json | wc -l)" 6
     echo new >f/3-letter
     ends 1 potluck backup f

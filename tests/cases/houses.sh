@@ -27,12 +27,12 @@ loops_back() {
 
 # readme [PATTERN ANSWER]...: its three commands, with these answers about the way in.
 readme() {
-    local usual=('How much space' 1GB 'Which folders' Photos) sheet=('type word ([0-9]+) ' WORD) token
+    local usual=('Which folders' Photos 'How much space' 1GB) sheet=('type word ([0-9]+) ' WORD) token
     needs python3
     # Without systemd, the commands install nothing.
     mount -t tmpfs run /run
     house bob
-    ends 0 typing ann "${usual[@]}" "$@" "${sheet[@]}" "${sheet[@]}" -- potluck found
+    ends 0 typing ann 'your name' Ann "${usual[@]}" "$@" "${sheet[@]}" "${sheet[@]}" -- potluck found
     [ ! -e ann/keys/.node/cluster.key ]
     says "$(outside ann):4701"
     ends 0 typing ann -- potluck invite bob
@@ -164,7 +164,7 @@ case_an_invite_offers_to_replace_an_absent_machine() {
     ends 5 at ann potluck put ann/Photos/cat.jpg /
     says 'Absent: "bob".*node lost'
     ends 0 typing ann 'replace it' y -- potluck invite bob
-    says 'has the vault.*vault recover'
+    says 'has the vault.*potluck recover'
     enters bob join "$(sed -n 's/^potluck join //p' "$here.said")"
     at ann potluck node status | grep '2 up of 2'
     # One of two is no majority, so it cannot rule out that newer commits are gone.

@@ -33,7 +33,7 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
     grep -q █ invite.txt
     token=$(sed -n 's/^potluck join //p' invite.txt)
     [ "${#token}" -le 200 ]
-    as bob at_terminal 'How much space' lots 'How much space' 1GB 'Which folders' Fotos 'Which folders' '~/Photos' \
+    as bob at_terminal 'Which folders' Fotos 'Which folders' '~/Photos' 'How much space' lots 'How much space' 1GB \
         'A passphrase' 'correct horse' 'Repeat' 'correct horse' 'type word ([0-9]+) ' WORD \
         -- potluck join "$token" --no-lock --no-service --listen "$loopback:4812" --http "$loopback:4822" >join.txt
     grep -q 'Correct' join.txt
@@ -201,7 +201,7 @@ case_a_slip_at_the_terminal_can_be_corrected() {
     as ann at_terminal Passphrase wrong 'not the passphrase.*\nPassphrase' 'correct horse' -- potluck snapshots
     ends 4 as ann at_terminal Passphrase one Passphrase two Passphrase three -- potluck snapshots
     read -ra all <<<"$(words ann)"
-    as new at_terminal Ctrl-D "${all[*]::6} Potluck ${all[*]:7}"$'\n\004' 'Word 7, "potluck"' "${all[6]}" \
+    as new at_terminal '24 words' "${all[*]::6} Potluck ${all[*]:7}" 'Word 7, "potluck"' "${all[6]}" \
         stolen n -- potluck vault recover --at "$loopback:4811" --no-passphrase
     same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
 }
@@ -241,8 +241,6 @@ case_what_is_wrong_is_said_before_anything_changes() {
     ends 4 bob "${token%?}" --yes --sheet bob.txt
     says damaged
     ends 4 bob "$(potluck node invite --data "$(data ann)")" --yes --sheet bob.txt
-    ends 4 bob "$(as ann potluck device add nas --short -q)" --yes --sheet bob.txt
-    says 'vault join'
     ends 3 as bob potluck leave --yes --data "$here/nothing"
     [ ! -e bob/keys ]
     [ ! -e bob.txt ]
@@ -318,7 +316,7 @@ case_an_interrupted_join_goes_on() {
     token=$(as ann potluck invite)
     join=(potluck join "${token::50}" "${token:50}" --no-service --listen "$loopback:4812" --http off --space 1GB
         --no-passphrase)
-    ends 130 as bob at_terminal 'Which folders' Photos 'type word' $'\003' -- "${join[@]}"
+    ends 130 as bob at_terminal 'your name' Bob 'Which folders' Photos 'type word' $'\003' -- "${join[@]}"
     # The folders are remembered. The words were not confirmed, so they are shown again.
     as bob at_terminal 'Which folders.*Photos\]' '' 'type word ([0-9]+) ' WORD -- "${join[@]}" | grep Correct
     ends 2 as bob potluck backup
@@ -352,7 +350,7 @@ case_wrong_words_and_a_dead_address_do_not_stand_in_the_way() {
     potluck node show-key --data "$(data ann)" >wrong.txt
     ends 4 as new potluck vault recover --sheet wrong.txt --at "$loopback:4811" --no-passphrase
     says 'does not know the vault'
-    as new at_terminal Ctrl-D "$(words ann)"$'\n\004' 'A passphrase' short 'A passphrase' '' stolen '' \
+    as new at_terminal '24 words' "$(words ann)" 'A passphrase' short 'A passphrase' '' stolen '' \
         -- potluck vault recover --at "$loopback:4819" --node "$loopback:4811"
     same "$(as new potluck dump latest "$here/ann/Photos/cat.jpg")" "ann's cat"
 }
@@ -519,36 +517,7 @@ case_leaving_hands_the_data_over_first() {
     silent as ann potluck snapshots --json
 }
 
-# Stand-ins for systemd, over private copies of the system's folders. `tests/packages` tries the real one.
-fake_systemd() {
-    needs root mounts
-    for folder in /etc /var/lib /usr/local/bin; do
-        mkdir -p "layers$folder/"{upper,own}
-        mount -t overlay overlay -o "lowerdir=$folder,upperdir=$here/layers$folder/upper,workdir=$here/layers$folder/own" \
-            $folder || skip "needs overlay mounts"
-    done
-    [ ! -e /var/lib/potluck ] && [ ! -e /lib/systemd/system/potluck-node.service ] || skip "needs a machine without a node"
-    mount -t tmpfs run /run
-    mkdir -p /run/systemd/system bin
-    cat >bin/systemctl <<SCRIPT
-#!/usr/bin/env bash
-echo "\${0##*/} \$*" >>"$here/calls"
-case "\${0##*/} \$*" in
-systemd-sysusers*) echo 'potluck:x:4701:4701::/:/bin/false' >>/etc/passwd && echo 'potluck:x:4701:' >>/etc/group ;;
-'systemctl restart potluck-node.service')
-    source <(sed -n 's/^Environment=/export /p; s/^ExecStart=\(.*\)/line="\1"/p' /etc/systemd/system/potluck-node.service)
-    setpriv --reuid=4701 --regid=4701 --clear-groups \$line </dev/null >"$here/node.log" 2>&1 &
-    echo \$! >"$here/node.pid" ;;
-'systemctl --user start potluck-agent')
-    eval "\$(sed -n 's/^ExecStart=//p' ~/.config/systemd/user/potluck-agent.service)" </dev/null >"$here/agent.log" 2>&1 & ;;
-'systemctl disable --now potluck-node.service') kill "\$(<"$here/node.pid")" && flock /var/lib/potluck/lock true ;;
-esac
-SCRIPT
-    chmod +x bin/systemctl
-    for name in systemd-sysusers loginctl sysctl; do ln -s systemctl "bin/$name"; done
-    export PATH=$here/bin:$PATH
-    unset SUDO_USER
-}
+source "$cases/systemd.bash"
 
 case_the_node_becomes_a_service_and_so_does_the_agent() {
     fake_systemd

@@ -283,7 +283,7 @@ case_a_save_without_room_leaves_the_file_whole() {
     serve m
     ends 1 tee m/a <<<edited
     says 'No space left'
-    eventually grep 'needs 40 MiB free' told
+    eventually grep 'needs 42 MB free' told
     cmp f/a m/a
     rm m/a
     potluck umount m

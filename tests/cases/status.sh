@@ -50,12 +50,12 @@ case_status_shows_backups_and_room_without_parity() {
     potluck gaps --restores-only on
     ends 0 potluck status
     says 'last backup +none yet'
-    says 'about 4\.[12][0-9]* GiB on the cluster$'
+    says 'about 4\.[45][0-9]* GB on the cluster$'
     potluck backup f -q --host nas --time 2020-01-01
     potluck backup f -q --host kitchen --time 2021-01-01
     id=$(potluck vault status | awk '$1 == "id" { print $2 }')
     potluck node quota --data node1 "$id" 101MiB
-    eventually eval 'potluck status | grep "50\.. MiB by this vault"'
+    eventually eval 'potluck status | grep "5[23].* MB by this vault"'
     ends 0 potluck status
     says 'last backup .* ago \(2021-01-01.* by "kitchen"'
     says 'ago \(2020-01-01.* by "nas"'
@@ -114,7 +114,7 @@ case_the_room_names_the_disk_that_limits_it() {
     potluck node join "$(potluck node invite --data node1 --zone z2)" --data node2 --listen "$loopback:4812" \
         --http off --capacity 200MiB
     start 2 --name attic
-    limited() { potluck status >"$here.said" || true; says 'about 1[78].* MiB.*the 200 MiB of "attic" limit the room'; }
+    limited() { potluck status >"$here.said" || true; says 'about 1[89].* MB.*the 210 MB of "attic" limit the room'; }
     eventually limited
     says 'readable 80.0 % of the time; a loss within a year: about 1 in 2$'
 }

@@ -26,7 +26,7 @@ case_who_gives_little_stores_only_what_fits_and_the_others_go_on() {
     club
     for n in 1 2 3 4 5 6; do noise hog/f/$n 20M; done
     ends 1 as hog backup hog/f
-    says 'no room for 5 files of 100 MiB.*--space'
+    says 'no room for 5 files of 105 MB.*--space'
     [ "$(figure hog leftover_bytes)" -lt 1000000 ]
     # What shrinks, or is there twice, is not refused for its size.
     rm hog/f/[2-6]
@@ -37,7 +37,7 @@ case_who_gives_little_stores_only_what_fits_and_the_others_go_on() {
     noise bob/f/film 50M
     as bob backup bob/f
     as bob status >said || true
-    grep -E '^bob \(you\) +191 MiB' said
+    grep -E '^bob \(you\) +200 MB' said
     grep '^hog ' said
 }
 
@@ -115,7 +115,7 @@ case_a_disk_is_tried_before_the_token_is_used_and_rebuilt_when_it_is_dropped() {
     as bob node disks --drop one
     as bob join --yes
     ls bob/keys/.node/store/*.segment.dropped
-    eventually eval "as bob node vaults | grep ' 5\..* MiB.*bob'"
+    eventually eval "as bob node vaults | grep ' [56]\..* MB.*bob'"
     as bob cat film | cmp - bob/f/film
     kill "$(<bob/keys/.node.pid)"
     eventually as bob node fsck

@@ -94,7 +94,7 @@ case_full_disks_are_called_so_and_a_prune_helps() {
     says 'disks are full.*earlier backups are safe.*potluck prune'
     plain_words
     ends 0 potluck prune
-    says 'MiB of this vault in their trash'
+    says 'MB of this vault in their trash'
 }
 
 case_undelete_takes_latest() {

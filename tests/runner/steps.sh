@@ -29,8 +29,8 @@ step_shell() {
     local file first files=()
     command -v python3 >/dev/null || install_packages python3
     need_ruff
-    ruff check --no-cache tests/cases/{listeners,s3_model}.py
-    tests/cases/assertions.py tests/cases/*.*sh tests/cases/long/*.sh
+    ruff check --no-cache tests/cases/{listeners,s3_model,page/container}.py
+    tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page}/*.sh
     while read -r file; do
         [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue
         read -r -n 100 first <"$file" || true
@@ -164,14 +164,18 @@ step_page() {
     local missing=()
     [ -n "${POTLUCK_CHROMIUM:-}" ] || command -v chromium >/dev/null || missing+=(chromium)
     command -v openssl >/dev/null || missing+=(openssl)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v crun >/dev/null || missing+=(crun)
+    /usr/bin/python3 -c 'import yaml' 2>/dev/null || missing+=(python3-yaml)
     install_packages "${missing[@]}"
     need_node_modules tests/browser
     local tools=tests/browser/node_modules/.bin
     $tools/tsc --project tests/browser
     $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/agent/page/web \
-        tests/browser/{member,media,figures,eslint.config}.js
+        tests/browser/{member,ways,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"
+    CHROMIUM=${POTLUCK_CHROMIUM:-} tests/cases/run "$PROGRAM" page/{nas,ways}
 }
 
 step_released() {

@@ -146,6 +146,12 @@ impl AgentFolder {
         Ok((until_ms, None))
     }
 
+    /// Becomes the one run that works for a vault, for as long as the file is open.
+    pub(crate) fn turn(&self, vault: &VaultFolder) -> io::Result<File> {
+        let turn = self.open(&format!("work-{}", vault.name()))?;
+        turn.try_lock().map(|()| turn).map_err(io::Error::from)
+    }
+
     /// Asks for a backup now.
     pub(crate) fn request(&self, vault: &VaultFolder) -> io::Result<()> {
         self.open(&format!("now-{}", vault.name())).map(drop)

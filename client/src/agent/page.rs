@@ -5,6 +5,8 @@ mod calls;
 mod files;
 mod folders;
 mod guard;
+mod guiding;
+mod lan;
 mod putting;
 pub(crate) mod thumbnail;
 mod visit;
@@ -20,11 +22,12 @@ use axum::Router;
 use axum::extract::{ConnectInfo, FromRequest, Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use potluck_proto::sync::Mutex;
 use potluck_web::{Bounded, Limits, Line, look};
 use tokio::net::TcpListener;
 
+use self::lan::Lan;
 use self::visit::Visit;
 use super::folder::{AgentFolder, is_same};
 use crate::session::Home;
@@ -42,7 +45,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 13] = [
+const ASSETS: [(&str, &str, &str); 15] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -55,11 +58,14 @@ const ASSETS: [(&str, &str, &str); 13] = [
     ("/find.js", SCRIPT, include_str!("page/web/find.js")),
     ("/back.js", SCRIPT, include_str!("page/web/back.js")),
     ("/settings.js", SCRIPT, include_str!("page/web/settings.js")),
+    ("/setup.js", SCRIPT, include_str!("page/web/setup.js")),
+    ("/club.js", SCRIPT, include_str!("page/web/club.js")),
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
 ];
 
 pub(super) struct Page {
     pub(super) port: u16,
+    lan: Option<Lan>,
     home: Home,
     program: PathBuf,
     /// One for each vault whose page is open.
@@ -69,25 +75,49 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Serves on a free port of loopback, for as long as the process runs.
+    /// Serves on a free port of loopback, and to the house if that is asked for, for as long as the process runs.
     pub(super) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (port, used) = (listener.local_addr()?.port(), Mutex::new(Instant::now()));
-        let page = Arc::new(Self { port, home, program, visits: Mutex::default(), used, was_used: false.into() });
+        let (lan, wide) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
+        let page = Arc::new(Self { port, lan, home, program, visits: Mutex::default(), used, was_used: false.into() });
+        page.route(Bounded::new(listener, None, LIMITS), post(enter), guard::Reach::Machine);
+        if let Some(listener) = wide {
+            page.route(listener, post(lan::enter), guard::Reach::House);
+        }
+        Ok(page)
+    }
+
+    fn route(self: &Arc<Self>, listener: Bounded, enter: MethodRouter<Arc<Self>>, reach: guard::Reach) {
         let mut routes =
-            Router::new().route("/enter", post(enter)).route("/call", post(call)).route("/file/{ticket}", get(file));
+            Router::new().route("/enter", enter).route("/call", post(call)).route("/file/{ticket}", get(file));
         for (path, kind, text) in ASSETS {
             routes = routes.route(
                 path,
                 get(move || async move { (axum::Extension(guard::OwnFile), [(header::CONTENT_TYPE, kind)], text) }),
             );
         }
-        let routes = routes.layer(axum::middleware::from_fn(guard::around)).with_state(page.clone());
-        tokio::spawn(
-            axum::serve(Bounded::new(listener, None, LIMITS), routes.into_make_service_with_connect_info::<Line>())
-                .into_future(),
-        );
-        Ok(page)
+        let routes = routes.layer(axum::middleware::from_fn_with_state(reach, guard::around)).with_state(self.clone());
+        tokio::spawn(axum::serve(listener, routes.into_make_service_with_connect_info::<Line>()).into_future());
+    }
+
+    /// Says in the log how the house gets in. Returns whether it does, so that the agent is needed in any case.
+    pub(super) fn announce(&self) -> bool {
+        self.lan.as_ref().inspect(|lan| lan.announce()).is_some()
+    }
+
+    /// Answers a visitor who has shown a code with the secret for that vault.
+    fn welcome(&self, name: &str) -> Response {
+        let Ok(vault) = self.home.vault(name) else { return guard::locked() };
+        *self.used.lock() = Instant::now();
+        self.was_used.store(true, Ordering::Relaxed);
+        let mut visits = self.visits.lock();
+        let visit = visits.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
+            let visit = Arc::new(Visit::new(self.home.clone(), vault, self.program.clone()));
+            visits.push(visit.clone());
+            visit
+        });
+        visit.secret.clone().into_response()
     }
 
     /// Whether any visitor is left, after the idle ones are locked out.
@@ -121,16 +151,7 @@ impl Page {
 async fn enter(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap) -> Response {
     let name = crate::os::is_own_user(line.address(), page.port)
         .then(|| AgentFolder::of(&page.home).redeem(guard::bearer(&headers)));
-    let Some(vault) = name.flatten().and_then(|name| page.home.vault(&name).ok()) else { return guard::locked() };
-    *page.used.lock() = Instant::now();
-    page.was_used.store(true, Ordering::Relaxed);
-    let mut visits = page.visits.lock();
-    let visit = visits.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
-        let visit = Arc::new(Visit::new(page.home.clone(), vault, page.program.clone()));
-        visits.push(visit.clone());
-        visit
-    });
-    visit.secret.clone().into_response()
+    name.flatten().map_or_else(guard::locked, |name| page.welcome(&name))
 }
 
 async fn call(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, request: Request) -> Response {

@@ -2,6 +2,7 @@
 
 use jiff::tz::TimeZone;
 use potluck_engine::agent::{AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
+use potluck_engine::recovery::Recovery;
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,7 +18,7 @@ pub(crate) struct Activity {
     /// When the last work began, in milliseconds since 1970.
     pub(super) begun_ms: u64,
     /// The last line of progress, as `--json` prints it.
-    pub(super) progress: Option<Value>,
+    pub(crate) progress: Option<Value>,
     pub(crate) waits_for: Option<Hold>,
 }
 
@@ -25,6 +26,16 @@ impl Activity {
     pub(super) fn file(vault: &VaultFolder) -> String {
         format!("activity-{}", vault.name())
     }
+}
+
+/// A recovery, for `--json` and the page.
+pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }: &Recovery) -> Value {
+    json!({
+        "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total, "notes": plan.notes,
+        "partial": plan.is_partial, "bytes": tally.bytes, "files": tally.files, "put_aside": tally.put_aside,
+        "aside": plan.places.aside.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
+        "waits": recovery.waits(), "ended_ms": ended_ms,
+    })
 }
 
 pub(crate) struct Report {
@@ -35,6 +46,8 @@ pub(crate) struct Report {
     pub(crate) activity: Option<Activity>,
     next_ms: u64,
     paused_until_ms: Option<u64>,
+    /// This computer's last one.
+    pub(crate) recovery: Option<Recovery>,
 }
 
 impl Report {
@@ -42,8 +55,12 @@ impl Report {
     pub(crate) fn of(vault: &VaultFolder, now_ms: u64) -> Result<Option<Self>, AgentError> {
         let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let (folder, journal) = (AgentFolder::beside(vault), Journal::read(vault));
+        let mut how = Circumstances::default();
+        how.is_recovering = Recovery::is_pending(vault);
         Ok(Some(Self {
-            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, Circumstances::default()).start_ms,
+            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, how).start_ms,
+            // Its next run says why that cannot be read.
+            recovery: Recovery::read(vault).ok().flatten(),
             activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
             told: Told::read(vault),
@@ -84,7 +101,15 @@ impl Report {
             (None, _) => "does not run: 'potluck agent start' starts it".into(),
             (Some(Activity { working: true, progress, .. }), _) => {
                 let bytes = progress.as_ref().and_then(|progress| progress["bytes"].as_u64());
-                bytes.map_or("is at work".into(), |bytes| format!("is at work, and has read {}", human::size(bytes)))
+                match self.recovery.as_ref().filter(|it| it.ended_ms.is_none()) {
+                    Some(Recovery { tally, plan, .. }) => {
+                        let [done, total] = [bytes.unwrap_or(tally.bytes), plan.total].map(human::size);
+                        format!("brings your files back: {done} of {total}")
+                    }
+                    None => {
+                        bytes.map_or("is at work".into(), |it| format!("is at work, and has read {}", human::size(it)))
+                    }
+                }
             }
             (_, Some(ms)) => format!("is paused until {}: 'potluck resume' ends that", human::date(ms)),
             (Some(Activity { waits_for: Some(hold), .. }), _) => format!("waits for {}", hold.text()),
@@ -103,6 +128,7 @@ impl Report {
             "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
             "succeeded_ms": self.journal.succeeded_ms, "runs": Value::from_iter(runs),
             "causes": Value::from_iter(causes), "undelivered": self.undelivered(),
+            "recovery": self.recovery.as_ref().map(recovery_object),
         })
     }
 

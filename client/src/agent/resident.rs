@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use jiff::tz::TimeZone;
 use potluck_engine::agent::{AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
+use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
 
 use super::folder::AgentFolder;
@@ -54,6 +55,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         return Ok(true);
     }
     let Some(claim) = folder.claim(page.port).await? else { return Ok(false) };
+    let is_for_house = page.announce();
     let version = || program.metadata().and_then(|it| it.modified()).ok();
     let (own_version, mut is_ending) = (version(), false);
     loop {
@@ -73,7 +75,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         }
         let serves = keepers.values().any(|keeper| keeper.gateway.process.is_some());
         let has_duties = keepers.values().any(|keeper| keeper.settings.is_some() || keeper.gateway.wanted.is_some());
-        let is_needless = !is_busy && !serves && page.is_forsaken() && !has_duties;
+        let is_needless = !is_busy && !serves && page.is_forsaken() && !has_duties && !is_for_house;
         if (is_ending && !has_workers && !serves) || is_needless {
             return Ok(true);
         }
@@ -151,7 +153,11 @@ impl Keeper {
             return self.work.iter_mut().chain(&mut self.look).for_each(|worker| worker.stop(HASTE));
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
-        let next = |how| Next::at(now_ms, &TimeZone::system(), &settings, &journal, how);
+        let is_recovering = Recovery::is_pending(&self.vault);
+        let next = |mut how: Circumstances| {
+            how.is_recovering = is_recovering;
+            Next::at(now_ms, &TimeZone::system(), &settings, &journal, how)
+        };
         // A rest that ends too late comes from a clock that was set back.
         let has_rested = |from_ms: u64| !(now_ms..=now_ms + LOOK_REST_MS).contains(&from_ms);
         let may_spread = told

@@ -43,22 +43,15 @@ pub(super) fn usable(program: &Path) -> PathBuf {
     if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
 }
 
-/// The arguments of `potluck agent VERB` for a vault.
-pub(super) fn arguments(verb: &str, vault: &VaultFolder) -> [PathBuf; 6] {
-    [
-        "--json".into(),
-        "--home".into(),
-        vault.path().with_file_name(""),
-        format!("--vault={}", vault.name()).into(),
-        "agent".into(),
-        verb.into(),
-    ]
+/// The options that make a command work for the agent on a vault.
+pub(super) fn options(vault: &VaultFolder) -> [PathBuf; 4] {
+    ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
 }
 
 impl Worker {
     pub(super) fn start(program: &Path, verb: &str, vault: &VaultFolder) -> io::Result<Self> {
         let mut group = Group::start(&usable(program), |command| {
-            command.args(arguments(verb, vault)).kill_on_drop(true);
+            command.args(options(vault)).args(["agent", verb]).kill_on_drop(true);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
         let heard = Arc::<Mutex<Heard>>::default();

@@ -71,6 +71,13 @@ fn where_to_look(absent: Absent) -> String {
 fn after_machine(error: &MachineError) -> String {
     let advice = match error {
         MachineError::NoSudo(_) => ": 'potluck join --no-service' does without",
+        MachineError::NoRights(_) => ". Try again, give no space for now, or run 'potluck join' at a terminal",
+        MachineError::NoAddress => ": give the whole sheet, or an address from it or from any member with --at ADDRESS",
+        MachineError::NoBackupBefore => ": run this again with a later time, or with none",
+        MachineError::RecoveryBegun => {
+            ": 'potluck recover' goes on, and 'potluck recover --computer none' calls it off"
+        }
+        MachineError::NotBegun => ": 'potluck recover' begins again",
         MachineError::UnderSudo => {
             ": run this without sudo, as it calls sudo itself where it must. For a vault of root's, use 'sudo su -' \
              first. Nothing was changed"
@@ -79,7 +86,10 @@ fn after_machine(error: &MachineError) -> String {
         MachineError::NodeOfOtherCluster => ": run 'potluck leave' first. Nothing was changed",
         MachineError::VaultOfOtherCluster(_) => ": name a new one with --vault. Nothing was changed",
         MachineError::Joined => ": 'potluck join' changes its settings",
-        MachineError::NotInvited => ": give the token that a member has made for you with 'potluck invite'",
+        MachineError::NotInvited => {
+            ": give the token that a member has made for you with 'potluck invite'. Another computer of yours needs \
+             only your words (--words FILE), and after a loss 'potluck recover' does it all"
+        }
         MachineError::NoVaultYet => ": give the token again, or a new one",
         MachineError::OtherNode(_) => ": run 'potluck leave' before you make another",
         MachineError::NoNode => ": 'potluck found' starts a cluster, and 'potluck join TOKEN' enters a friend's",

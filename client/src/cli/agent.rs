@@ -63,6 +63,18 @@ enum AgentCommand {
     /// Print the status, with a key that needs no passphrase
     #[command(hide = true)]
     Verdict,
+    /// Set this computer up, with questions and answers as lines of JSON
+    #[cfg(feature = "embedded")]
+    #[command(hide = true)]
+    Guide,
+    /// Test how this machine's node is reached
+    #[cfg(feature = "embedded")]
+    #[command(hide = true)]
+    Reach {
+        /// First let this member invite too
+        #[arg(long)]
+        deputy: Option<String>,
+    },
     /// Turn the picture on standard input into a small one
     #[command(hide = true)]
     Thumbnail {
@@ -129,6 +141,10 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context, None)).await?))?,
+        #[cfg(feature = "embedded")]
+        Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
+        #[cfg(feature = "embedded")]
+        Some(AgentCommand::Reach { deputy }) => super::setup::reach(context, deputy.as_deref())?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }
     Ok(ExitCode::Success)

@@ -6,13 +6,15 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 use crate::ExitCode;
 
 /// The first screen's commands, with words for a newcomer.
-const EVERYDAY: [(&str, &str); 14] = [
-    ("join", "Join a friend's cluster: give space, and back up every night"),
+const EVERYDAY: [(&str, &str); 15] = [
+    ("join", "Set this computer up: with an invitation, or as another of yours"),
     ("found", "Start a new cluster on this machine"),
+    ("recover", "Lost your computer? Get its files back with your 24 words"),
     ("invite", "Print a token for a friend"),
     ("status", "Is the data safe? When was the last backup?"),
     ("open", "Your page: find files, put them back, change the settings"),
@@ -29,7 +31,7 @@ const EVERYDAY: [(&str, &str); 14] = [
 
 /// All commands by subject, for `--help all`.
 const GROUPS: [(&str, &str); 7] = [
-    ("Setting up", "join found invite leave agent notify pause resume"),
+    ("Setting up", "join found recover invite leave agent notify pause resume"),
     ("Looking", "status gaps open stats cluster"),
     ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
@@ -73,8 +75,7 @@ pub(super) fn brief(command: Command) -> Command {
         // Writing to a String cannot fail.
         let _ = writeln!(page, "  {name:<11}{what}");
     }
-    page.push_str("\nLost your machine? 'potluck vault recover' needs 24 words and an address.\n");
-    page.push_str("'potluck COMMAND --help' explains a command.\n");
+    page.push_str("\n'potluck COMMAND --help' explains a command.\n");
     page.push_str("'potluck --help all' lists all commands, their common options and exit codes.");
     whole(command).override_help(page)
 }
@@ -86,6 +87,38 @@ fn without_common(command: Command) -> Command {
     }
     let after = command.get_after_help().map_or(SEE_COMMON.into(), |own| format!("{own}\n\n{SEE_COMMON}"));
     command.mut_args(|argument| if is_common(&argument) { argument.hide(true) } else { argument }).after_help(after)
+}
+
+/// Words that people try, for the command that they mean.
+const MEANT: [(&str, &str); 8] = [
+    ("setup install init start login", "join"),
+    ("uninstall quit", "leave"),
+    ("search", "find"),
+    ("list backups history versions", "snapshots"),
+    ("page ui gui web dashboard settings config", "open"),
+    ("stop", "pause"),
+    ("verify test", "check"),
+    ("version", "--version"),
+];
+
+/// Lets the error for an unknown command name the commands that have this name further down, or this meaning.
+pub(super) fn with_tip(mut error: clap::Error, command: &Command) -> clap::Error {
+    let Some(typed) = error.get(ContextKind::InvalidSubcommand).map(|typed| typed.to_string().to_lowercase()) else {
+        return error;
+    };
+    let is_it = |command: &&Command| !command.is_hide_set() && command.get_name() == typed;
+    let groups = command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_subcommands().any(|it| is_it(&it)));
+    let mut meant = Vec::from_iter(command.get_subcommands().filter(is_it).map(|_| typed.clone()));
+    meant.extend(MEANT.iter().filter(|(words, _)| words.split(' ').any(|word| word == typed)).map(|it| it.1.into()));
+    if meant.is_empty() {
+        meant.extend(groups.map(|group| format!("{} {typed}", group.get_name())));
+    }
+    if !meant.is_empty() {
+        error.remove(ContextKind::SuggestedSubcommand);
+        let tips = meant.iter().map(|words| format!("you may mean 'potluck {words}'").into());
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.collect()));
+    }
+    error
 }
 
 /// Whether these arguments, without the program's name, ask for the whole help.

@@ -4,7 +4,10 @@ use std::path::Path;
 
 use crate::cli::context::Context;
 use crate::cli::failure;
+use crate::cli::terminal::exposure::tell_of_search;
+use crate::cli::terminal::screen::Screen;
 use crate::human;
+use crate::machine::MachineError;
 use crate::machine::host::{Host, Listener, Notice, Occasion};
 use crate::machine::job::program;
 use crate::machine::node::needs_sudo;
@@ -22,11 +25,74 @@ pub(super) fn node_command(verb: &str, data: &Path) -> String {
     format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, human::path(data))
 }
 
+fn tell_of_lost(screen: &Screen, name: &str, devices: Result<Vec<String>, MachineError>) {
+    let name = human::name(name.as_bytes());
+    match devices {
+        Ok(devices) if devices.iter().any(|device| !device.starts_with("nightly:")) => {
+            let _ = screen.remark(format!("{name} is shut out."));
+        }
+        Ok(_) => screen.warn(format!(
+            "{name} was never locked, so its disk has your words. If others may get at that disk, see \"After a theft\" \
+             in the manual"
+        )),
+        Err(why) => screen.warn(format!(
+            "{name} is not shut out yet ({}). Later, find it with 'potluck device list', and run 'potluck device \
+             revoke NAME'",
+            failure::text(&why.into())
+        )),
+    }
+}
+
+fn tell_not_revoked(screen: &Screen, vault: &str, why: anyhow::Error, after: Occasion) {
+    let command = match after {
+        Occasion::Join => "join",
+        Occasion::JoinWithoutFolders => "join --no-folders",
+        Occasion::Leave => "leave",
+    };
+    screen.warn(format!(
+        "the nightly device is not revoked yet ({}). Its key is deleted here, but a copy could still read \
+                     the vault: run 'potluck {command} --vault {vault}' again",
+        failure::text(&why)
+    ));
+}
+
 impl Listener for Context<'_> {
     fn tell(&self, notice: Notice<'_>) {
         let screen = self.screen;
         match notice {
             Notice::Warnings(lines) => eprint!("{lines}"),
+            Notice::Doubt(doubt) => screen.warn(doubt),
+            Notice::Door(door) => _ = screen.remark(format!("Friends will look for this machine at {door}.")),
+            Notice::LinkLeadsOut { link, target } => screen.note(format!(
+                "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {link}"
+            )),
+            Notice::SecondVault(name) => screen.warn(format!(
+                "{name} has backups in this cluster already, and gets a second, empty vault with new words now. The \
+                 earlier files come back with their own words: 'potluck recover --vault earlier', or step by step with \
+                 'potluck vault recover --name earlier'"
+            )),
+            Notice::KeyStays { data, why } => {
+                screen.warn(format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)));
+            }
+            Notice::ShutOut { name, names } => tell_of_lost(screen, name, names),
+            Notice::Searched { exposure, knows_time } => tell_of_search(screen, exposure, knows_time),
+            Notice::CommandsLeftOut(file) => screen.warn(format!(
+                "the lost computer's commands and rules of its own do not run here. They are in {}: copy those that \
+                 you want into nightly.toml beside it",
+                human::path(file)
+            )),
+            Notice::NoticesTaken(Ok(None)) => {}
+            Notice::NoticesTaken(Ok(Some((name, targets)))) => screen.note(format!(
+                "as on {name}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files \
+                 and its other settings back"
+            )),
+            Notice::NoticesTaken(Err(why)) => {
+                screen.warn(format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"));
+            }
+            Notice::OwnKeyAtNight(why) => screen.warn(format!(
+                "{}. Your files come back all the same: run 'potluck join' once more machines are up",
+                failure::text(&why.into())
+            )),
             Notice::NeedsSudo => screen.note("the node runs as a system service, so sudo may ask for your password"),
             Notice::Joining => _ = screen.remark("Joining the cluster."),
             Notice::CutOff { data } => {
@@ -83,19 +149,7 @@ impl Listener for Context<'_> {
             Notice::UnknownDevice(why) => screen.warn(format!(
                 "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
             )),
-            Notice::NotRevoked { vault, why, after } => {
-                let command = match after {
-                    Occasion::Join => "join",
-                    Occasion::JoinWithoutFolders => "join --no-folders",
-                    Occasion::Leave => "leave",
-                };
-                screen.warn(format!(
-                    "the nightly device is not revoked yet ({}). Its key is deleted here, but a copy could still read \
-                     the vault: run 'potluck {command} --vault {}' again",
-                    failure::text(&why.into()),
-                    vault.name()
-                ));
-            }
+            Notice::NotRevoked { vault, why, after } => tell_not_revoked(screen, vault.name(), why.into(), after),
         }
     }
 }

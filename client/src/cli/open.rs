@@ -12,7 +12,8 @@ use crate::agent::folder::{AgentFolder, Running};
 use crate::agent::unattended;
 use crate::machine::agent::OwnAgent;
 use crate::machine::job::program;
-use crate::session::VaultFolder;
+use crate::session::home::DEFAULT_VAULT;
+use crate::session::{HomeError, SessionError, VaultFolder};
 
 #[derive(Debug, Args)]
 pub(super) struct Open {
@@ -38,7 +39,13 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
 
 /// Starts the agent if need be, and makes an address that opens the page once.
 pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
-    let vault = context.folder()?;
+    let vault = match context.folder() {
+        // The page sets this computer up.
+        Err(SessionError::Home(HomeError::NoVault(_))) if cfg!(feature = "embedded") && context.vault.is_none() => {
+            context.home.vault(DEFAULT_VAULT)?
+        }
+        found => found?,
+    };
     refuse_passphrase(&vault)?;
     let port = start(context)?.port;
     Ok(format!("http://127.0.0.1:{port}/#code={}", AgentFolder::of(&context.home).new_code(&vault)?))

@@ -6,6 +6,7 @@ mod leftovers;
 mod metrics;
 mod reading;
 mod record;
+mod recovering;
 mod step;
 
 use std::path::{Path, PathBuf};
@@ -183,10 +184,14 @@ pub(super) async fn run_profile(args: Run, options: &Options, screen: &Screen) -
 
 pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> anyhow::Result<Ran> {
     let (path, mut results) = (file(args.file, options)?, Results::default());
-    let mut profile = Profile::load(&path)?;
+    if let Some((done, cause)) = Box::pin(recovering::carry_on(&path, args.is_agents, options, screen)).await {
+        return Ok(Ran { done: vec![done], cause: Some(cause), ..Ran::default() });
+    }
+    let (mut profile, setup) = (Profile::load(&path)?, recovering::setup(&path, screen));
     for step in &mut profile.steps {
         if let Step::Backup(backup) = step {
             backup.disk_gone.extend_from_slice(&args.disk_gone);
+            backup.setup.clone_from(&setup);
         }
     }
     // Every job that `schedule` and `join` print retries.

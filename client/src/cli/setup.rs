@@ -1,52 +1,52 @@
-//! `potluck join` and `found`: the questions, the recovery sheet, the first backup and the summary.
+//! `potluck join` and `found`: their flags, the first backup and the summary. The rules are in `machine/ways`.
 
-mod door;
 mod invite;
 mod leave;
-mod questions;
+mod recover;
+mod relay;
 mod service;
+mod terminal;
 
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::agent::Settings;
 use potluck_node::cli::About;
-use potluck_proto::human::ByteSize;
-use potluck_proto::human::Span;
-use potluck_proto::invite::Invitation;
+use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
-use zeroize::Zeroizing;
 
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
+pub(super) use self::recover::{Recover, recover};
+pub(super) use self::relay::{guide, reach};
 pub(super) use self::service::Service;
+use self::terminal::Terminal;
 use super::context::Context;
-use super::failure::{NoKey, NoPassphrase, Usage};
-use super::machine::{host, node_command};
+use super::failure::{NoPassphrase, Usage};
+use super::machine::host;
 use super::open;
 use super::options::Options;
 use super::profile::{Run, run_profile};
-use super::sheet::{self, NewSheet};
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
+use super::vault::tell_of_theft;
 use crate::ExitCode;
 use crate::dates::time_of_day;
 use crate::human::{self, short};
 use crate::machine::host::Passphrase;
-use crate::machine::join::{self, Admission, JoinOptions, Joined, Locking, PassphraseUse, Secrets};
 use crate::machine::node::{OwnNode, usual_folder};
+use crate::machine::ways::{self, Arrived, Way, Wishes};
+use crate::session::VaultFolder;
 use crate::session::home::expanded;
-use crate::session::{Choices, VaultFolder};
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::RecoverySheet;
 
 #[derive(Debug, Args)]
 pub(super) struct Join {
-    /// The token from 'potluck invite'; - reads it from standard input. A machine that has joined needs none
+    /// The token from 'potluck invite', or the code from 'potluck device add' on another computer of yours; - reads it
+    /// from standard input. Without one, you are asked
     token: Vec<String>,
     #[command(flatten)]
     pub(super) setup: Setup,
@@ -56,8 +56,8 @@ pub(super) struct Join {
 #[command(after_help = "Only the node's service needs an administrator, and sudo or Windows asks for that. You can \
 stop at any point, and run the same command again.")]
 pub(super) struct Setup {
-    /// Disk space to give, e.g. 500GB. Default: a quarter of what is free
-    #[arg(long, value_name = "SIZE", value_parser = ByteSize::space)]
+    /// Disk space to give, e.g. 500GB, or none. Default: a quarter of what is free
+    #[arg(long, value_name = "SIZE", value_parser = space)]
     space: Option<ByteSize>,
     /// Give the space on the disk of this folder; may be repeated. Default: on the system's disk
     #[arg(long, value_name = "DIR")]
@@ -135,53 +135,64 @@ pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
     }
 }
 
-fn usage<T>(why: impl Into<String>) -> anyhow::Result<T> {
-    Err(Usage(why.into()).into())
+fn space(text: &str) -> Result<ByteSize, String> {
+    if text.eq_ignore_ascii_case("none") {
+        Ok(ByteSize(0))
+    } else {
+        ByteSize::space(text).map_err(|why| why.to_string())
+    }
+}
+
+fn needs_terminal(yes: bool) -> Result<(), Usage> {
+    let why = "there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed";
+    if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
 }
 
 pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<ExitCode> {
-    let token = (!token.is_empty()).then(|| prompt::token(&token)).transpose()?;
-    let admission = match token.map(|text| text.parse()) {
-        None => Admission::Known,
-        Some(Ok(Invitation::Short(token))) => Admission::Invited(token),
-        Some(Ok(Invitation::Single(_))) => {
-            let why = "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): \
-                       for both, ask for one from 'potluck invite'";
-            return Err(NoKey(why.into()).into());
-        }
-        Some(Err(error)) => return Err(NoKey(error.to_string()).into()),
-    };
-    Box::pin(set_up(context, setup, admission)).await
+    let way = if token.is_empty() { Way::Unsaid } else { Way::of_token(&prompt::token(&token)?)? };
+    Box::pin(set_up(context, setup, way)).await
 }
 
 pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<ExitCode> {
-    Box::pin(set_up(context, setup, Admission::Founding)).await
+    Box::pin(set_up(context, setup, Way::Found)).await
 }
 
-async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> anyhow::Result<ExitCode> {
-    let screen = context.screen;
-    if !args.yes && !std::io::stdin().is_terminal() {
-        return usage("there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed");
-    }
-    let join = join::Join::survey(host(context), admission, args.data.clone(), args.no_service)?;
-    let answers = args.ask(context, &join)?;
-    let about = door::settle(screen, &join, join.start_node(&answers)?, !args.yes && args.advertise.is_none())?;
-    let joined = join.run(about, &answers, |secrets| args.hand_over(screen, &join.node, &secrets)).await?;
-    Choices::change(&join.vault, |choices| choices.restores_only = answers.folders.is_empty())?;
-    if let Some(file) = args.sheet.as_ref().filter(|file| !file.exists()) {
-        screen.note(format!(
+async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<ExitCode> {
+    needs_terminal(args.yes)?;
+    let (words, sheet) = (context.options.words.as_deref(), args.sheet.as_deref());
+    let guide = Terminal { context, yes: args.yes, words, sheet, locks: args.lock, no_passphrase: args.no_passphrase };
+    let arrived = Box::pin(ways::set_up(host(context), &guide, way, &args.wishes(&context.options))).await?;
+    if let Some(file) = sheet.filter(|file| !file.exists()) {
+        context.screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
             human::path(file)
         ));
     }
+    let code = arrive(context, &arrived, !args.no_backup).await?;
+    if !args.yes
+        && let Ok(address) = open::page_address(context)
+    {
+        crate::os::browse(&address);
+    }
+    Ok(code)
+}
+
+/// Sums the set-up up. If it `waits`, that comes with the first backup, or with a lost computer's files.
+async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
+    let (screen, Arrived { join, joined, recovers, locked_out, .. }) = (context.screen, arrived);
     let mut code = ExitCode::Success;
-    if let Some(profile) = joined.profile.clone().filter(|_| !args.no_backup) {
+    if let Some(profile) = joined.profile.clone().filter(|_| waits && !recovers) {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
         code = Box::pin(run_profile(Run::of(profile), &Options::default(), screen)).await?;
     }
-    sum_up(screen, &join, &answers, &joined)?;
+    sum_up(screen, arrived)?;
     crate::os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
-    door::second(&joined.about).into_iter().for_each(|advice| screen.note(advice));
+    if joined.about.as_ref().is_some_and(ways::second_door) {
+        screen.note(
+            "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
+             router to open a second way in, and 'potluck node doctor' says how to do it by hand",
+        );
+    }
     if let Some(former) = &joined.former_latest {
         screen.warn(format!(
             "from this machine's first backup on, 'latest' means that. To get the files from before back: potluck restore {} \
@@ -192,12 +203,10 @@ async fn set_up(context: &Context<'_>, args: Setup, admission: Admission) -> any
     if !matches!(code, ExitCode::Success | ExitCode::LeftOut) {
         screen.warn("the machine is set up, but this backup is not complete: see above. 'potluck join' tries again");
     }
-    if !args.yes
-        && let Ok(address) = open::page_address(context)
-    {
-        crate::os::browse(&address);
+    if let Some(out) = locked_out {
+        code = code.max(tell_of_theft(screen, &join.vault, out)?);
     }
-    Ok(code)
+    Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault).await?) } else { code })
 }
 
 /// Asks for a vault's passphrase, if there is anybody to ask.
@@ -209,145 +218,33 @@ fn passphrase_if_any(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Resu
 }
 
 impl Setup {
-    fn ask(&self, context: &Context<'_>, join: &join::Join<'_>) -> anyhow::Result<JoinOptions> {
-        let vault = &join.vault;
-        match &self.sheet {
-            _ if vault.is_set_up() => {}
-            Some(file) => drop(NewSheet::at(file)?),
-            None if self.yes => return usage("--yes needs --sheet FILE for the recovery sheet. Nothing was changed"),
-            None => {}
-        }
-        let disk = |named: &PathBuf| {
-            let found = potluck_proto::os::canonical(&expanded(named.clone())).ok().filter(|found| found.is_dir());
-            found.ok_or_else(|| Usage(format!("there is no folder {}. Nothing was changed", human::path(named))))
-        };
-        let disks: Vec<PathBuf> = self.disk.iter().map(disk).collect::<Result<_, _>>()?;
-        let space = match self.space {
-            Some(space) => space,
-            None => questions::space(join.free(&disks)?, join.present_space(), !self.yes)?,
-        };
-        let folders = match &self.folder[..] {
-            _ if self.no_folders => Vec::new(),
-            [] => questions::folders(join.present_folders()?, !self.yes)?,
-            named => named.iter().map(|path| questions::folder(path)).collect::<Result<_, _>>().or_else(usage)?,
-        };
-        let folders = questions::with_targets(context.screen, folders, !self.yes)?;
-        let locking = self.locking(context, join)?;
-        let passphrase = match join.passphrase_use(&folders, locking)? {
-            PassphraseUse::Opening => Some(passphrase::ask(&context.options, vault)?),
-            PassphraseUse::Revoking => passphrase_if_any(context, vault)?,
-            PassphraseUse::Protecting if !self.no_passphrase => {
-                passphrase::offer(&context.options, !self.yes && locking == Locking::No)?
-            }
-            PassphraseUse::Protecting | PassphraseUse::Nothing => None,
-        };
-        let secrets = self.sheet.iter().cloned().chain(context.options.passphrase_file.clone().map(expanded)).collect();
-        let mut settings = self.settings();
-        settings.extend(context.options.limit_upload.map(|limit| ("limit-upload", limit.to_string())));
-        let is_told = self.yes || [&self.advertise, &self.port_mapping, &self.listen].iter().any(|it| it.is_some());
-        if join.founds() && !is_told && door::may_ask_router()? {
-            settings.push(("port-mapping", "on".into()));
-        }
-        Ok(JoinOptions { space, disks, settings, folders, time: self.time, passphrase, locking, secrets })
-    }
-
-    /// Whether to lock. It asks for the words if the run needs them, and will not show them.
-    fn locking(&self, context: &Context<'_>, join: &join::Join<'_>) -> anyhow::Result<Locking> {
-        let shows_words = join.hands_over()? && (!self.yes || self.sheet.is_some());
-        if self.lock && !shows_words && !join.vault.has_one_key()? {
-            sheet::ask_for_paper(context)?;
-        } else if context.options.words.is_some() || (!self.yes && join.returns_locked()?) {
-            context.ask_words()?;
-        }
-        Ok(match self {
-            Self { lock: true, .. } => Locking::Yes,
-            Self { no_lock: false, yes: false, .. } if !join.has_older_vault() => Locking::IfNew,
-            _ => Locking::No,
-        })
-    }
-
-    fn settings(&self) -> Vec<(&'static str, String)> {
+    fn wishes(&self, options: &Options) -> Wishes {
         let Self { name, advertise, port_mapping, listen, http, .. } = self;
-        let given = [
+        let limit = &options.limit_upload.map(|limit| limit.to_string());
+        let settings = [
             ("name", name),
             ("advertise", advertise),
             ("port-mapping", port_mapping),
             ("listen", listen),
             ("http", http),
+            ("limit-upload", limit),
         ];
-        given.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect()
-    }
-
-    fn hand_over(&self, screen: &Screen, node: &OwnNode<'_>, secrets: &Secrets) -> anyhow::Result<bool> {
-        let Secrets { sheet, is_new, governs } = secrets;
-        if !is_new && !self.yes {
-            screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;
+        Wishes {
+            asks: !self.yes,
+            space: self.space,
+            disks: self.disk.clone(),
+            folders: (self.no_folders || !self.folder.is_empty()).then(|| self.folder.clone()),
+            time: self.time,
+            settings: settings.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect(),
+            secrets: self.sheet.iter().cloned().chain(options.passphrase_file.clone().map(expanded)).collect(),
+            data: self.data.clone(),
+            no_service: self.no_service,
+            lock: (self.lock || self.no_lock).then_some(self.lock),
+            has_words: options.words.is_some(),
+            writes_sheet: self.sheet.is_some(),
+            loss: Default::default(),
         }
-        let is_safe = match &self.sheet {
-            Some(file) if holds(file, sheet) => true,
-            Some(file) => {
-                NewSheet::at(file)?.write(sheet)?;
-                screen
-                    .remark(format!("The recovery sheet is in {}: print it, and delete the file.", file.display()))?;
-                true
-            }
-            None if self.yes => false,
-            None => {
-                screen.line("")?;
-                sheet::show(screen, sheet)?;
-                sheet::ask_for_a_word(screen, sheet)?
-            }
-        };
-        if *governs {
-            self.hand_over_key(screen, node)?;
-        }
-        Ok(is_safe)
     }
-
-    /// Gives a founder the words of the cluster's key, or says how to see them. Once they are safe, it locks the key.
-    fn hand_over_key(&self, screen: &Screen, node: &OwnNode<'_>) -> anyhow::Result<()> {
-        let file = self.key_file().filter(|_| self.lock);
-        if self.yes && file.is_none() {
-            let command = node_command("show-key", node.data());
-            return Ok(screen.remark(format!("Write the cluster's key down too: {command}"))?);
-        }
-        let words = Zeroizing::new(node.cluster_key()?);
-        let is_safe = if let Some(file) = file {
-            if !std::fs::read(&file).is_ok_and(|earlier| earlier == words.as_bytes()) {
-                NewSheet::at(&file)?.write_text(&words)?;
-            }
-            screen.remark(format!("The cluster's key is in {}: print it too, and delete the file.", file.display()))?;
-            true
-        } else {
-            eprintln!(
-                "\nThese other 24 words are the cluster's key. They bring back no files, but the right to evict and to \
-                 invite. Write them down too.\n{}",
-                *words
-            );
-            sheet::is_on_paper(screen, &VaultSecret::from_words(&words)?)?
-        };
-        let locks = is_safe && !self.no_lock;
-        if let Some(Err(why)) = locks.then(|| node.lock_key(&words)) {
-            screen.warn(format!(
-                "the cluster's key stays here until '{}' succeeds ({why})",
-                node_command("lock-key", node.data())
-            ));
-        }
-        Ok(())
-    }
-
-    /// Where `--lock` writes the cluster's key.
-    fn key_file(&self) -> Option<PathBuf> {
-        let mut name = self.sheet.clone()?.into_os_string();
-        name.push(".cluster");
-        Some(name.into())
-    }
-}
-
-/// Whether an earlier run has written this sheet there.
-fn holds(file: &Path, sheet: &RecoverySheet) -> bool {
-    let text = std::fs::File::open(file).ok().and_then(|file| prompt::read_bounded(file).ok());
-    text.and_then(|text| text.parse::<RecoverySheet>().ok()).is_some_and(|found| found.secret == sheet.secret)
 }
 
 /// Advice if the node that `join` has set up here does not run.
@@ -368,25 +265,33 @@ fn page(about: &About) -> Option<String> {
     about.http.map(|address| format!("http://{}/", local(address)))
 }
 
-fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined: &Joined) -> anyhow::Result<()> {
-    let (join::Join { node, vault, .. }, about) = (join, &joined.about);
+fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arrived<'_>) -> anyhow::Result<()> {
+    let (node, vault, about) = (&join.node, &join.vault, joined.about.as_ref());
     let has_passphrase = vault.needs_passphrase()? == Some(true);
     let Settings { time: (hour, minute), every, thin, .. } = joined.settings;
     let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));
     if screen.json {
         return Ok(screen.object(&json!({
-            "cluster": about.cluster, "name": vault.name(), "space": answers.space.0, "service": node.is_service(),
+            "cluster": vault.profile()?.cluster.to_string(), "name": vault.name(), "space": answers.space.0,
+            "service": about.is_some() && node.is_service(),
             "folders": answers.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
-            "nightly": time, "passphrase": has_passphrase, "page": page(about),
+            "nightly": time, "passphrase": has_passphrase, "page": about.and_then(page),
         }))?);
     }
     let folders = answers.folders.iter().map(|path| human::path(path)).collect::<Vec<_>>().join(", ");
     let mut table = Table::new(0, &[]);
-    let life = if node.is_service() { "starts with the machine" } else { "runs only until the machine stops" };
-    table.fact("node", format!("gives {}, and {life}", answers.space));
+    let stays = node.is_service() || node.is_contained();
+    let life = if stays { "starts with the machine" } else { "runs only until the machine stops" };
+    match about {
+        Some(_) => table.fact("node", format!("gives {}, and {life}", answers.space)),
+        None => {
+            table.fact("space", "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation")
+        }
+    }
     let kept = match has_passphrase {
         true => "with a passphrase",
         false if vault.has_one_key()? => "locked: its words are on your paper alone",
+        false if vault.backs_up_itself()? => "by a code: its words are not on this computer",
         false => "without a passphrase, and not locked ('potluck vault lock')",
     };
     table.fact("vault", format!("{}, {kept}", vault.name()));
@@ -404,9 +309,9 @@ fn sum_up(screen: &Screen, join: &join::Join<'_>, answers: &JoinOptions, joined:
         (_, true) => "all stay, as the night's key may not delete",
     };
     table.fact("old backups", old);
-    page(about).into_iter().for_each(|page| table.fact("node's page", page));
+    about.and_then(page).into_iter().for_each(|page| table.fact("node's page", page));
     screen.remark(format!("\n{}\n", table.render(screen)))?;
-    let next = match about.is_founders() {
+    let next = match about.is_some_and(About::is_founders) {
         true => "'potluck invite NAME' makes a token for a friend. ",
         false => "",
     };

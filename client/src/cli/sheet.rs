@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use crate::cli::context::Context;
 use crate::cli::failure::{NoKey, Usage};
 use crate::cli::terminal::screen::Screen;
-use crate::cli::terminal::words::text_of;
+use crate::cli::terminal::words::{whole_sheet, words_or_sheet};
 use crate::cli::terminal::{prompt, qr};
 use crate::session::{Recovered, Session, SessionError, VaultFolder};
 use crate::tasks::waiting;
@@ -80,7 +80,7 @@ impl Paper {
     /// Reads a file, or standard input without one or for `-`.
     pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
-        let text = text_of(file, if has_address { "the 24 words" } else { "the recovery sheet" })?;
+        let text = if has_address { words_or_sheet(file) } else { whole_sheet(file) }?;
         let (words, advice) = (VaultSecret::from_words(&text), "give the address of any member with --at ADDRESS");
         match (text.parse::<RecoverySheet>(), words) {
             (Ok(sheet), _) if sheet.nodes.is_empty() && !has_address => {

@@ -179,11 +179,14 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
-    let bound = if has_share { "for you" } else { "by this vault's quota" };
-    let by_quota = status.room_by_quota().map(|room| format!(", {} {bound}", human::size(room)));
-    let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes()))).unwrap_or_default();
-    let (room, by_quota) = (human::size(reports.room()), by_quota.unwrap_or_default());
-    table.fact("room for files", format!("about {room} on the cluster{by_quota}{limit}"));
+    let (room, limit) = match status.room_by_quota().filter(|room| *room <= reports.room()) {
+        Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),
+        None => {
+            let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes())));
+            (reports.room(), format!(" on the cluster{}", limit.unwrap_or_default()))
+        }
+    };
+    table.fact("room for files", format!("about {}{limit}", human::size(room)));
     let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");

@@ -1,7 +1,8 @@
 //! What a person sees and types: messages, tables, progress, questions and passphrases.
 
 pub(crate) mod console;
-pub(crate) mod meter;
+pub(super) mod exposure;
+pub(super) mod meter;
 pub(crate) mod notices;
 pub(crate) mod passphrase;
 pub(crate) mod prompt;

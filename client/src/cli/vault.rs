@@ -22,6 +22,8 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::holds::Holds;
+#[cfg(feature = "embedded")]
+pub(super) use self::recover::{tell_of_theft, theft_advice};
 use super::context::Context;
 use super::failure::{NoKey, Usage};
 use super::options::Options;
@@ -670,7 +672,7 @@ mod tests {
     fn a_scheme_is_told_with_its_promises() {
         let text = scheme_text("5+3".parse().unwrap(), &Planner::of_equals(8, 0.8));
         assert!(text.contains("survives the loss of any 3 nodes and stores 1.60 bytes"), "{text}");
-        assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1 GiB 94.3 %"), "{text}");
+        assert!(text.contains("a small file 94.3 %") && text.contains("a file of 1.1 GB 94.3 %"), "{text}");
         let alone = scheme_text("1+0".parse().unwrap(), &Planner::of_equals(1, 0.8));
         assert!(alone.contains("it has no spare copy and stores"), "{alone}");
         let object = scheme_object("4+4".parse().unwrap(), &Planner::of_equals(8, 0.8));

@@ -24,6 +24,30 @@ pub(crate) enum MachineError {
     /// Another process has failed with these words.
     #[error("{0}")]
     Process(String),
+    /// An answer or a wish cannot be taken.
+    #[error("{0}")]
+    Refused(String),
+    /// A token or the words cannot be read.
+    #[error("{0}")]
+    Garbled(String),
+    /// No address has led to the cluster.
+    #[error("{0}")]
+    Unreached(String),
+    #[error("the words alone do not say where your club is")]
+    NoAddress,
+    /// It has a line for each computer with backups.
+    #[error("say which computer is lost, with --computer NAME or the digits before it. These have backups:{0}")]
+    WhichComputer(String),
+    #[error("the thief is shut out, but that computer has no backup from before that time")]
+    NoBackupBefore,
+    #[error("no file was brought back, and no backup is planned")]
+    NotBegun,
+    #[error("a recovery was begun here, and has no plan yet")]
+    RecoveryBegun,
+    #[error("the first machine has to give some space")]
+    FounderGivesNothing,
+    #[error("giving space needs an administrator's rights, and the desktop has not given them ({0})")]
+    NoRights(io::Error),
     #[error("a timer still makes this vault's backups: 'potluck join' hands them to the agent")]
     HasTimer,
     #[error("HOME is not set")]
@@ -94,7 +118,14 @@ impl MachineError {
     pub(crate) fn exit(&self) -> Option<ExitCode> {
         Some(match self {
             Self::Session(_) | Self::Io(_) | Self::Step(..) => return None,
+            Self::Garbled(_) => ExitCode::Keys,
+            Self::Unreached(_) => ExitCode::Unavailable,
             Self::UnderSudo
+            | Self::Refused(_)
+            | Self::NoAddress
+            | Self::RecoveryBegun
+            | Self::WhichComputer(_)
+            | Self::FounderGivesNothing
             | Self::HasTimer
             | Self::BadProfile(..)
             | Self::NodeOfOtherCluster
@@ -102,7 +133,7 @@ impl MachineError {
             | Self::Joined
             | Self::NotInvited
             | Self::NoVaultYet => ExitCode::Usage,
-            Self::NoNode | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
+            Self::NoNode | Self::NoBackupBefore | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
             Self::CannotLeave(_) => ExitCode::Unavailable,
             _ => ExitCode::Fault,
         })

@@ -3,10 +3,13 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
+use potluck_proto::human::Address;
 use zeroize::Zeroizing;
 
 use super::MachineError;
-use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
+use crate::session::home::DEFAULT_VAULT;
+use crate::session::{Environment, Home, HomeError, Session, SessionError, VaultFolder};
+use crate::tasks::theft::Exposure;
 use crate::tasks::{Observer, waiting};
 use crate::vault::keys::VaultSecret;
 
@@ -37,6 +40,26 @@ pub(crate) trait Listener {
 pub(crate) enum Notice<'a> {
     /// Another process has succeeded, with these lines of warnings.
     Warnings(&'a str),
+    /// The vault's state may not be the newest.
+    Doubt(String),
+    /// Friends will look for a founder at this place.
+    Door(&'a Address),
+    /// A link leads out of the folders that are kept, and nobody could be asked.
+    LinkLeadsOut { link: &'a str, target: &'a str },
+    /// The member of this name has a vault already, and gets another.
+    SecondVault(&'a str),
+    /// The cluster's key could not be taken off the node in `data`.
+    KeyStays { data: &'a Path, why: MachineError },
+    /// The lost computer of this `name` had the devices with these `names`, which are revoked.
+    ShutOut { name: &'a str, names: Result<Vec<String>, MachineError> },
+    /// After a theft, the vault was searched for its words. The user `knows_time` of the theft, or does not.
+    Searched { exposure: Result<Exposure, SessionError>, knows_time: bool },
+    /// The commands of a lost computer's profile do not run. This file has them.
+    CommandsLeftOut(&'a Path),
+    /// Notices go where those of the computer of this name go, which is said in words.
+    NoticesTaken(Result<Option<(String, String)>, MachineError>),
+    /// No device for the night could be added now, so the machine's own key serves.
+    OwnKeyAtNight(MachineError),
     /// The next steps call sudo, which may ask for a password.
     NeedsSudo,
     /// The node redeems its token now.
@@ -81,6 +104,20 @@ impl Host<'_> {
     /// The vault that is meant.
     pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault)?)
+    }
+
+    /// The same, or the one that a set-up would make.
+    pub(crate) fn chosen_vault(&self) -> Result<VaultFolder, MachineError> {
+        match self.folder() {
+            Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
+                Ok(self.home.vault(self.vault.unwrap_or(DEFAULT_VAULT))?)
+            }
+            found => Ok(found?),
+        }
+    }
+
+    pub(super) fn has_vault(&self) -> bool {
+        self.folder().is_ok()
     }
 
     pub(super) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {

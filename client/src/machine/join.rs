@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use potluck_engine::agent::Settings;
+use potluck_engine::recovery::Recovery;
 use potluck_node::cli::About;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
@@ -20,15 +21,16 @@ use super::node::OwnNode;
 use super::os::service;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{HomeError, ListedSnapshot, Session, SessionError, VaultFolder, latest};
+use crate::session::{ListedSnapshot, Session, SessionError, VaultFolder, latest};
 use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
 use crate::vault::sheet::RecoverySheet;
 
-const GB: u64 = 1_000_000_000;
+/// An empty file that is there once the owner has the recovery sheet.
+const SHEET_SHOWN: &str = "sheet.shown";
 
 /// How this machine gets into a cluster.
+#[derive(Clone)]
 pub(crate) enum Admission {
     Founding,
     Invited(ShortToken),
@@ -38,6 +40,7 @@ pub(crate) enum Admission {
 
 /// The user's choices.
 pub(crate) struct JoinOptions {
+    /// With none, the machine gets no node.
     pub(crate) space: ByteSize,
     /// Folders on further disks for the shards.
     pub(crate) disks: Vec<PathBuf>,
@@ -49,7 +52,7 @@ pub(crate) struct JoinOptions {
     pub(crate) time: Option<(u8, u8)>,
     pub(crate) passphrase: Passphrase,
     pub(crate) locking: Locking,
-    /// The files with the sheet and the passphrase, which the nightly backup leaves out.
+    /// What the nightly backup leaves out, such as the files with the sheet and the passphrase.
     pub(crate) secrets: Vec<PathBuf>,
 }
 
@@ -84,7 +87,8 @@ pub(crate) struct Secrets {
 
 /// The outcome of a join.
 pub(crate) struct Joined {
-    pub(crate) about: About,
+    /// `None` if the machine gives no space.
+    pub(crate) about: Option<About>,
     /// The profile of the nightly backup, if there is one.
     pub(crate) profile: Option<PathBuf>,
     /// Those of the agent.
@@ -106,13 +110,6 @@ pub(crate) struct Join<'a> {
     no_service: bool,
 }
 
-/// The space that a new node gives by default, on a disk with `free` bytes: a quarter, in whole gigabytes or, of a
-/// small disk, megabytes.
-pub(crate) fn usual_space(free: u64) -> u64 {
-    let unit = if free >= 4 * GB { GB } else { GB / 1000 };
-    (free / 4 / unit).max(1) * unit
-}
-
 impl<'a> Join<'a> {
     /// Finds what is there. A new node will live in `data`, or be a service unless that is unwanted or impossible.
     pub(crate) fn survey(
@@ -124,24 +121,35 @@ impl<'a> Join<'a> {
         refuse_sudo()?;
         let node = OwnNode::choose(host, data, no_service)?;
         let about = node.about()?;
-        let vault = match host.folder() {
-            Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
-                host.home.vault(host.vault.unwrap_or(DEFAULT_VAULT))?
-            }
-            found => found?,
-        };
-        check_cluster(&admission, about.as_ref(), &vault)?;
+        let vault = host.chosen_vault()?;
+        // A node whose folder is gone must not pass for a computer that gives no space.
+        let may_lack_node = vault.is_set_up() && !node.is_meant && node.missing_folder().is_none();
+        check_cluster(&admission, (about.as_ref(), may_lack_node), &vault)?;
         let nightly = Nightly::of(&vault)?;
         Ok(Self {
             host,
             admission,
             node,
             about,
-            lacks_device: !vault.has_one_key()? && nightly.lacks_device(&vault)?,
+            lacks_device: !vault.backs_up_itself()? && nightly.lacks_device(&vault)?,
             no_service,
             nightly,
             vault,
         })
+    }
+
+    pub(super) fn host(&self) -> Host<'a> {
+        self.host
+    }
+
+    /// Its node, if it has one.
+    pub(super) fn about(&self) -> Option<&About> {
+        self.about.as_ref()
+    }
+
+    /// Whether it has a node, or the right to one.
+    pub(super) fn may_have_node(&self) -> bool {
+        self.about.is_some() || !matches!(self.admission, Admission::Known)
     }
 
     /// The bytes that the node gives now.
@@ -167,7 +175,7 @@ impl<'a> Join<'a> {
 
     /// Whether this run shows the recovery sheet.
     pub(crate) fn hands_over(&self) -> Result<bool, MachineError> {
-        Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.has_one_key()?))
+        Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.backs_up_itself()?))
     }
 
     /// Whether the vault was not made by a join. Older programs may use it, which a lock would shut out.
@@ -177,7 +185,7 @@ impl<'a> Join<'a> {
 
     /// Whether a locked machine gets a new node. Only the words can say that it takes the former one's place.
     pub(crate) fn returns_locked(&self) -> Result<bool, MachineError> {
-        Ok(self.about.is_none() && self.vault.has_one_key()?)
+        Ok(self.about.is_none() && self.may_have_node() && self.vault.has_one_key()?)
     }
 
     /// Whether this run founds a cluster.
@@ -200,23 +208,26 @@ impl<'a> Join<'a> {
     /// succeeded once. It returns whether the words are safe elsewhere.
     pub(crate) async fn run<E: From<MachineError>>(
         &self,
-        about: About,
+        about: Option<About>,
         options: &JoinOptions,
         hand_over: impl FnOnce(Secrets) -> Result<bool, E>,
     ) -> Result<Joined, E> {
         let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
         let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
         self.show_way(&about)?;
-        let opens = self.needs_vault(folders) || self.has_outlived_node()? || options.locking == Locking::Yes;
+        let has_new_node = about.is_some() && self.has_outlived_node()?;
+        let opens = self.needs_vault(folders) || has_new_node || options.locking == Locking::Yes;
         let session = if opens { Some(self.open_vault(passphrase).await?) } else { None };
-        if let (Some(session), Admission::Invited(token), false) = (&session, &self.admission, is_new) {
+        if let (Some(session), Admission::Invited(token), false) =
+            (&session, &self.admission, is_new || about.is_none())
+        {
             let replaced = Box::pin(session.come_back(host.environment, token.clone())).await;
             host.listener.tell(Notice::CameBack(replaced));
         }
-        if !is_new || self.about.is_some() {
+        if !is_new || self.about.is_some() || about.is_none() {
             self.use_up_token().await;
         }
-        self.claim_vault(&about)?;
+        about.iter().try_for_each(|about| self.claim_vault(about))?;
         if backs_up && nightly.may_have_foreign_job() {
             host.listener.tell(Notice::ForeignScheduler);
         }
@@ -243,21 +254,29 @@ impl<'a> Join<'a> {
                 (self.sheet_shown(), options.locking == Locking::Yes && host.words.get().is_some());
             if is_new || (session.guard().has_secret && !shown.exists()) {
                 let sheet = session.recovery_sheet().map_err(MachineError::from)?;
-                is_on_paper |= hand_over(Secrets { sheet, is_new, governs: about.governs })?;
+                is_on_paper |=
+                    hand_over(Secrets { sheet, is_new, governs: about.as_ref().is_some_and(|it| it.governs) })?;
             }
             if is_on_paper && session.guard().has_secret {
                 self.lock(&session, options).await?;
             }
-            durable::replace(&shown, b"").map_err(unwritten(&shown))?;
+            note_sheet_shown(&self.vault)?;
             if session.scheme().m() == 0 {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
             if backs_up && self.lacks_device && !self.vault.has_one_key().map_err(MachineError::from)? {
-                nightly.add_device(*host, &session).await?;
+                match nightly.add_device(*host, &session).await {
+                    // Reading needs fewer machines than writing, and the files should not wait.
+                    Err(why) if passphrase.is_none() && Recovery::is_pending(&self.vault) => {
+                        host.listener.tell(Notice::OwnKeyAtNight(why));
+                        nightly.use_own_key(*host)?;
+                    }
+                    added => added?,
+                }
             }
             session.close().await;
         }
-        if backs_up && self.vault.has_one_key().map_err(MachineError::from)? {
+        if backs_up && self.vault.backs_up_itself().map_err(MachineError::from)? {
             nightly.use_own_key(*host)?;
         }
         // The devices may be new.
@@ -276,6 +295,9 @@ impl<'a> Join<'a> {
         (settings.enabled, settings.time) = (true, time.or(nightly.time()).unwrap_or(settings.time));
         agent::entrust(vault, &settings, (host.environment.clock)())?;
         let (agent, program) = (OwnAgent::of(host.home)?, node.program()?);
+        if node.is_contained() {
+            return Ok(settings);
+        }
         let at_login = node.is_service() || !(self.no_service || service::is_available());
         let installed = agent.login.install(&program, at_login, node.is_service());
         let why = installed.err().or(agent.start(&program)?.1);
@@ -302,11 +324,14 @@ impl<'a> Join<'a> {
         Ok(())
     }
 
-    /// Makes the node or changes its settings, and waits until it runs.
+    /// Makes the node or changes its settings, and waits until it runs. `None` if the machine is to have none.
     pub(crate) fn start_node(
         &self,
         JoinOptions { space, settings, disks, .. }: &JoinOptions,
-    ) -> Result<About, MachineError> {
+    ) -> Result<Option<About>, MachineError> {
+        if self.about.is_none() && space.0 == 0 {
+            return Ok(None);
+        }
         let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));
         let flags: Vec<String> = given.chain([format!("--capacity={space}")]).collect();
         let named = self.host.environment.node.iter().flat_map(NodeAddress::places);
@@ -342,7 +367,7 @@ impl<'a> Join<'a> {
             let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
             self.host.listener.tell(Notice::TooFew(absent.map(|(_, label)| label).collect()));
         }
-        Ok(about)
+        Ok(Some(about))
     }
 
     /// Lets the running node tell the others that it is at this place.
@@ -352,8 +377,9 @@ impl<'a> Join<'a> {
     }
 
     /// Lets the vault's devices on this machine find its node, whatever becomes of the machine's addresses.
-    fn show_way(&self, About { node, listen, .. }: &About) -> Result<(), MachineError> {
-        if let Ok(node) = node.parse()
+    fn show_way(&self, about: &Option<About>) -> Result<(), MachineError> {
+        if let Some(About { node, listen, .. }) = about
+            && let Ok(node) = node.parse()
             && listen.ip().is_unspecified()
             && self.vault.is_set_up()
         {
@@ -383,19 +409,25 @@ impl<'a> Join<'a> {
         }
     }
 
-    /// An empty file that is there once the owner has been given the recovery sheet.
     fn sheet_shown(&self) -> PathBuf {
-        self.vault.path().join("sheet.shown")
+        self.vault.path().join(SHEET_SHOWN)
     }
 
     /// Whether the vault has to be made or opened.
     fn needs_vault(&self, folders: &[PathBuf]) -> bool {
-        !self.vault.is_set_up() || !self.sheet_shown().exists() || (self.lacks_device && !folders.is_empty())
+        !self.vault.is_set_up()
+            || (!self.sheet_shown().exists() && !self.is_added())
+            || (self.lacks_device && !folders.is_empty())
+    }
+
+    /// Whether the vault is here by a code from another computer.
+    fn is_added(&self) -> bool {
+        matches!((self.vault.backs_up_itself(), self.vault.has_one_key()), (Ok(true), Ok(false)))
     }
 
     /// Whether the vault gets a new node, and can tell the cluster so without a question.
     fn has_outlived_node(&self) -> Result<bool, MachineError> {
-        Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false))
+        Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false) && !self.is_added())
     }
 
     /// Opens the vault, or makes it. A founder invites itself.
@@ -421,7 +453,12 @@ impl<'a> Join<'a> {
     }
 }
 
-fn protection(passphrase: &Passphrase) -> Protection<'_> {
+pub(super) fn note_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
+    let file = vault.path().join(SHEET_SHOWN);
+    durable::replace(&file, b"").map_err(unwritten(&file))
+}
+
+pub(super) fn protection(passphrase: &Passphrase) -> Protection<'_> {
     passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT))
 }
 
@@ -438,13 +475,18 @@ pub(crate) async fn use_one_key(host: Host<'_>, vault: &VaultFolder) -> Result<(
 }
 
 /// Refuses to mix the node, the vault and the token of different clusters.
-fn check_cluster(admission: &Admission, about: Option<&About>, vault: &VaultFolder) -> Result<(), MachineError> {
+fn check_cluster(
+    admission: &Admission,
+    (about, may_lack_node): (Option<&About>, bool),
+    vault: &VaultFolder,
+) -> Result<(), MachineError> {
     let of_vault = vault.is_set_up().then(|| vault.profile()).transpose()?.map(|profile| profile.cluster.to_string());
     let cluster = match (admission, about) {
         (Admission::Invited(token), Some(about)) if about.cluster != token.cluster.to_string() => {
             return Err(MachineError::NodeOfOtherCluster);
         }
         (Admission::Founding, Some(about)) if !about.is_founders() => return Err(MachineError::Joined),
+        (Admission::Known, None) if may_lack_node => return Ok(()),
         (Admission::Known, None) => return Err(MachineError::NotInvited),
         (Admission::Known, Some(about)) if of_vault.is_none() && !about.is_founders() => {
             return Err(MachineError::NoVaultYet);

@@ -13,7 +13,7 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::text::toml::set;
 use potluck_proto::text::{Text, complaint};
 use serde::Deserialize;
-use toml::Value;
+use toml::{Table, Value};
 
 use super::error::{MachineError, at, step, unwritten};
 use super::host::{Host, Notice};
@@ -103,6 +103,24 @@ impl Nightly {
     /// Whether the backup is scheduled with the machine's own key.
     pub(super) fn has_own_key(&self) -> bool {
         Record::exists(&self.vault, &self.profile)
+    }
+
+    /// Whether it has ever made a backup.
+    pub(super) fn has_run(&self) -> bool {
+        let records = [&self.vault, &self.device].into_iter().flat_map(Record::all).flatten();
+        records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
+    }
+
+    /// Writes a profile with these keys and folders, in place of one that has never run.
+    pub(super) fn begin_with(&self, mut keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
+        keys.insert("home".into(), self.home.to_string_lossy().into_owned().into());
+        keys.insert("vault".into(), DEFAULT_VAULT.into());
+        if let Value::Table(backup) = keys.entry("backup").or_insert(Table::new().into()) {
+            let paths = folders.iter().map(|path| path.to_string_lossy().into_owned().into());
+            backup.insert("paths".into(), Value::Array(paths.collect()));
+            backup.entry("exclude-caches").or_insert(true.into());
+        }
+        durable::replace(&self.profile, format!("{PREFACE}{keys}").as_bytes()).map_err(unwritten(&self.profile))
     }
 
     /// Lets the profile name the device in this folder.

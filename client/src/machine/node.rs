@@ -1,10 +1,9 @@
-//! This machine's node: a system service, or a background process of the user.
+//! This machine's node: a system service, a container, or a background process of the user.
 //!
 //! The service has a user of its own, so that the program which faces the network cannot read the vault's keys. So all
 //! work on a node is done by `potluck node` in another process, through sudo where the folder demands it.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -15,10 +14,13 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text::same_name;
 use potluck_proto::{durable, os};
 
+use super::OWN_NODE as OWN;
+use super::container;
 use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
 use super::job::program;
 use super::os::{service, service_data};
+use super::rights::{self, Ended};
 use super::service::erase_node;
 use super::waiting::{FOR_NODE, patiently};
 use crate::human;
@@ -26,10 +28,7 @@ use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 use crate::session::Home;
 use crate::session::home::expanded;
 
-/// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
-const OWN: &str = ".node";
-
-/// Beside it: the log and the process id of a node that is no service.
+/// In the folder of the vaults: the log and the process id of a node that is no service.
 const LOG: &str = ".node.log";
 const PID: &str = ".node.pid";
 
@@ -94,10 +93,13 @@ impl<'a> OwnNode<'a> {
         if known.is_meant && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
         }
+        if let Some(data) = container::offered().filter(|_| !found.is_meant) {
+            return Ok(Self { data, ..found });
+        }
         if !found.is_meant && (no_service || !service::is_available()) {
             return Ok(Self { data: found.home.join(OWN), ..found });
         }
-        if needs_sudo(&found.data) {
+        if needs_sudo(&found.data) && found.data.exists() {
             host.listener.tell(Notice::NeedsSudo);
         }
         Ok(found)
@@ -107,13 +109,18 @@ impl<'a> OwnNode<'a> {
         self.data == service_data()
     }
 
+    /// Whether a container runs it. The agent then has one too.
+    pub(crate) fn is_contained(&self) -> bool {
+        container::keeps(&self.data)
+    }
+
     pub(crate) fn data(&self) -> &Path {
         &self.data
     }
 
     /// The program that the agent's service should call. The service's copy stays when a download is deleted.
     pub(super) fn program(&self) -> Result<PathBuf, MachineError> {
-        let copy = service::copy().filter(|_| self.is_service());
+        let copy = service::copy().filter(|copy| self.is_service() && copy.exists());
         copy.map_or_else(program, Ok)
     }
 
@@ -185,6 +192,19 @@ impl<'a> OwnNode<'a> {
         Ok(labels.into_iter().map(|(node, label)| (node.short(), label)).collect())
     }
 
+    /// Makes a member the founder's `deputy` by the cluster's `key`, if one is named, and tests how the node is reached. Returns JSON.
+    pub(crate) fn examine(&self, deputy: Option<&str>, key: &str) -> Result<String, MachineError> {
+        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
+        deputy.map(|deputy| self.run("delegate", &["--".into(), deputy.into()], key)).transpose()?;
+        // Its exit code says only whether the node is reached.
+        let Ended { out, err, .. } = self.ended(self.command("doctor")?.arg("--json"), "")?;
+        if out.is_empty() {
+            Err(MachineError::Process(err.trim().trim_start_matches("potluck: ").into()))
+        } else {
+            Ok(out)
+        }
+    }
+
     /// The 24 words of the cluster's key, if this node has it.
     pub(crate) fn cluster_key(&self) -> Result<String, MachineError> {
         self.run("show-key", &[], "")
@@ -219,6 +239,9 @@ impl<'a> OwnNode<'a> {
 
     /// Makes the node's folder, and all that the service needs.
     pub(super) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
+        if needs_sudo(&self.data) && !self.data.exists() {
+            self.listener.tell(Notice::NeedsSudo);
+        }
         if self.is_service() {
             let disks = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
             self.service(&Vec::from_iter(["prepare"].into_iter().chain(disks.iter().map(String::as_str))))?;
@@ -247,6 +270,10 @@ impl<'a> OwnNode<'a> {
             let user = format!("--user={}", user_id());
             self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
             self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
+        } else if anew && self.is_contained() {
+            self.stop_own()?;
+            container::start(&self.data).map_err(step("cannot start the node"))?;
+            self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
         } else if anew {
             self.stop_own()?;
             let mut node = self.start_own()?;
@@ -286,6 +313,11 @@ impl<'a> OwnNode<'a> {
 
     fn stop_own(&self) -> Result<(), MachineError> {
         let runs = || matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)));
+        if self.is_contained() {
+            container::stop(&self.data).map_err(step("cannot stop the node"))?;
+            let stopped = patiently(FOR_NODE, || (!runs()).then_some(()));
+            return stopped.ok_or(MachineError::Process("the container 'node' does not stop its node".into()));
+        }
         if !runs() {
             return Ok(());
         }
@@ -326,19 +358,28 @@ impl<'a> OwnNode<'a> {
 
     /// Runs this program to its end. Its error becomes ours.
     fn output(&self, command: &mut Command, input: &str) -> Result<String, MachineError> {
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = child.map_err(|error| match command.get_program() == "sudo" {
+        let ended = self.ended(command, input)?;
+        if ended.code != Some(0) {
+            return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
+        }
+        self.listener.tell(Notice::Warnings(&ended.err));
+        Ok(ended.out)
+    }
+
+    fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
+        let needs_root = command.get_program() == "sudo";
+        if needs_root && rights::come_from_desktop() {
+            let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
+            return rights::run_as_root(&Vec::from_iter(words), input);
+        }
+        rights::run(command, input).map_err(|error| match needs_root {
             true => MachineError::NoSudo(error),
             false => MachineError::Process(format!("cannot start a process: {error}")),
-        })?;
-        // A child that ends without reading says why.
-        let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
-        let done = child.wait_with_output()?;
-        let said = String::from_utf8_lossy(&done.stderr);
-        if !done.status.success() {
-            return Err(MachineError::Process(said.trim().trim_start_matches("potluck: ").into()));
-        }
-        self.listener.tell(Notice::Warnings(&said));
-        Ok(String::from_utf8_lossy(&done.stdout).into())
+        })
     }
+}
+
+/// Free bytes on the disk of a folder.
+pub(super) fn free_in(folder: &Path) -> Result<u64, MachineError> {
+    Ok(shelves::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
 }

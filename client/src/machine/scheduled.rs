@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use potluck_engine::agent::Settings;
+use potluck_engine::recovery::Recovery;
 
 use super::job;
 use crate::agent::folder::AgentFolder;
@@ -65,6 +66,7 @@ pub(crate) async fn of(
                 }
                 Err(why) => job.flaw = Some(why.to_string()),
             }
+            job.awaits_recovery = Recovery::is_pending(vault);
         }
         (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
         let of_night = device.filter(|_| device != vault.device().ok());

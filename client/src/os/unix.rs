@@ -31,6 +31,15 @@ pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
     main()
 }
 
+/// Whether a file manager has started the program. A script or a person at a terminal wants its help.
+pub(crate) fn is_double_clicked() -> bool {
+    // GLib, and KDE, which reports the start to the desktop.
+    let is_launched = std::env::var("GIO_LAUNCHED_DESKTOP_FILE_PID")
+        .is_ok_and(|pid| pid == std::process::id().to_string())
+        || ["DESKTOP_STARTUP_ID", "XDG_ACTIVATION_TOKEN"].iter().any(|name| std::env::var_os(name).is_some());
+    std::env::args_os().len() == 1 && is_launched && File::open("/dev/tty").is_err()
+}
+
 pub(crate) fn shows_colour(_: impl AsFd) -> bool {
     true
 }

@@ -71,6 +71,10 @@ pub(crate) fn is_root() -> bool {
     false
 }
 
+pub(crate) fn is_double_clicked() -> bool {
+    std::env::args_os().len() == 1 && calls::has_own_console()
+}
+
 pub(crate) fn may_write(folder: &Path) -> bool {
     tempfile::tempfile_in(folder).is_ok()
 }

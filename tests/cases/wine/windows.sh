@@ -80,6 +80,41 @@ case_join_installs_a_service_an_agent_and_a_page_and_leave_removes_them() {
     ends 1 there reg query 'HKLM\System\CurrentControlSet\Services\potluck-node'
 }
 
+# browses STORY [WORD...]: Chromium opens the Windows program's page, and does what tests/browser/ways.js has.
+browses() { node "$cases/../browser/ways.js" "$1" "$(win open --print | tr -d '\r')" "${@:2}"; }
+
+case_the_page_sets_a_computer_up_and_replaces_it() {
+    local new_prefix=$WINEPREFIX
+    needs node chromium
+    vault 3
+    boot
+    mkdir "$user/Pictures"
+    echo cat >"$user/Pictures/cat.jpg"
+    browses joins "$(potluck node invite --data node1 --both --zone bob)" Pictures >words.txt
+    eventually shows '4 up of' win node status
+    eventually shows cat.jpg win ls -R --snapshot latest
+
+    wineserver --kill
+    wineserver --wait
+    rm -r c machine
+    WINEPREFIX=$new_prefix
+    boot
+    browses recovers "$(<words.txt)" "$loopback:4811"
+    same "$(<"$user/Pictures/cat.jpg")" cat
+    eventually shows $'}.*\n{' win snapshots --json
+}
+
+case_the_page_brings_a_linux_computers_files_back() {
+    needs node chromium
+    vault 1
+    mkdir -p ann/Photos
+    echo cat >'ann/Photos/cat: the first.jpg'
+    HOME=$here/ann potluck backup ann/Photos
+    boot
+    browses recovers "$(grep -oE '[0-9]+\. [a-z]+' sheet.txt | sort -n | cut -d' ' -f2 | xargs)" "$loopback:4811"
+    same "$(find "$user" -name 'cat%3A the first.jpg' -exec cat {} +)" cat
+}
+
 case_the_demo_runs() {
     boot
     cp -r "$cases" c/Photos

@@ -1,33 +1,37 @@
 //! All that the page can ask for. The types of the answers are in `web/types.d.ts`.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use potluck_engine::agent::Settings;
+use potluck_engine::agent::{Settings, masked};
 use potluck_proto::cert::Rights;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::visit::{Item, Key, Ticket, Visit, plainly};
-use super::{browse, folders, putting, thumbnail};
+use super::{browse, folders, guiding, putting, thumbnail};
 use crate::agent::folder::AgentFolder;
 use crate::agent::report::Report;
 use crate::agent::selection::{Selection, keep_targets};
-use crate::agent::{now_ms, unattended, worker};
+use crate::agent::{now_ms, unattended};
 use crate::machine::agent::{entrust, refuse_timer, settings};
-use crate::session::{Choices, Session};
+use crate::session::{Choices, Session, VaultFolder};
 use crate::vault::gaps::GapKind;
 use crate::vault::keys::VaultSecret;
 
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Call {
+    Guide { answer: Option<(u64, Value)>, anew: bool },
+    Doors,
+    Reach { deputy: Option<String>, key: String },
+    Invite { name: String },
     Activity,
     Verdict,
     BackUp,
@@ -56,6 +60,20 @@ pub(super) enum Call {
 pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Response> {
     let (vault, folder) = (&visit.vault, AgentFolder::of(&visit.home));
     let value = match call {
+        Call::Guide { answer, anew } => {
+            guiding::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
+        }
+        Call::Doors => doors(vault)?,
+        Call::Reach { deputy, key } => {
+            let deputy = deputy.map(|id| format!("--deputy={id}"));
+            guiding::run(
+                (&visit.program, vault),
+                &Vec::from_iter(["agent", "reach"].into_iter().chain(deputy.as_deref())),
+                &Zeroizing::new(key),
+            )
+            .await?
+        }
+        Call::Invite { name } => guiding::run((&visit.program, vault), &["invite", "--", &name], "").await?,
         Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
         Call::Verdict => verdict(&visit).await?,
         Call::BackUp => json!(folder.request(vault)?),
@@ -123,21 +141,22 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
 
 /// The page says what `potluck status` says, by running the same code.
 async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
-    let mut command = tokio::process::Command::new(worker::usable(&visit.program));
-    let done = command
-        .args(worker::arguments("verdict", &visit.vault))
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await?;
+    let done = guiding::command((&visit.program, &visit.vault), &["agent", "verdict"]).output().await?;
     ensure!(done.status.success(), "the vault cannot be opened: 'potluck status' says why");
     Ok(serde_json::from_slice(&done.stdout)?)
 }
 
-/// The mail server's address, without its password.
-fn masked(smtp: &str) -> String {
-    let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((login.match_indices(':').nth(1)?.0, host)));
-    parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
+/// The machines that can be reached from outside, those that may invite, and whether one is here.
+fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
+    let table = vault.known_members()?;
+    let (labels, open) = (table.labels(), BTreeMap::from_iter(table.open_doors()));
+    let machines = table.members().map(|record| record.node()).map(|node| {
+        let address = open.get(&node).map(ToString::to_string);
+        json!({ "id": node.short(), "name": labels.get(&node), "address": address, "invites": table.mandate(&node).is_some() })
+    });
+    Ok(
+        json!({ "machines": Value::from_iter(machines), "has_node": crate::machine::has_node(&vault.path().with_file_name("")) }),
+    )
 }
 
 fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {

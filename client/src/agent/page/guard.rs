@@ -2,11 +2,11 @@
 //!
 //! Only the page's own files may run scripts. All else is sandboxed, whatever its route and its type.
 
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use potluck_web::{Access, Line};
+use potluck_web::{Access, Line, Refusal};
 
 const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; media-src \
                           'self'; frame-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
@@ -17,11 +17,29 @@ const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'self'";
 #[derive(Clone)]
 pub(super) struct OwnFile;
 
-pub(super) async fn around(ConnectInfo(line): ConnectInfo<Line>, request: Request, next: Next) -> Response {
+/// Who may call on a listener.
+#[derive(Clone, Copy)]
+pub(super) enum Reach {
+    Machine,
+    /// Anybody who speaks TLS.
+    House,
+}
+
+pub(super) async fn around(
+    State(reach): State<Reach>,
+    ConnectInfo(line): ConnectInfo<Line>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let caller = line.caller();
     // Without a token this checks the Host and the Origin. The routes then ask for their secrets.
-    let mut response = match Access::default().admit(&line.caller(), request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => refusal.response("this page is only for its own machine".into()),
+    let mut response = match (reach, Access::default().admit(&caller, request.headers())) {
+        (Reach::House, _) if !caller.encrypted => {
+            Refusal::Unencrypted.response("begin this page's address with https://".into())
+        }
+        (_, Ok(())) | (Reach::House, Err(Refusal::NoToken)) => next.run(request).await,
+        (Reach::House, Err(refusal)) => refusal.response("another site may not use this page".into()),
+        (Reach::Machine, Err(refusal)) => refusal.response("this page is only for its own machine".into()),
     };
     let policy = if response.extensions().get::<OwnFile>().is_some() { OWN_POLICY } else { SANDBOX };
     let headers = [

@@ -10,6 +10,7 @@ use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
+use super::guiding::Guiding;
 use crate::ExitCode;
 use crate::agent::folder::{is_same, secret};
 use crate::agent::unattended;
@@ -30,6 +31,7 @@ pub(super) struct Visit {
     pub(super) program: PathBuf,
     pub(super) decoders: Semaphore,
     pub(super) putting: Mutex<Option<Putting>>,
+    pub(super) guiding: tokio::sync::Mutex<Option<Guiding>>,
     opened: tokio::sync::Mutex<Option<Arc<Opened>>>,
     tickets: Mutex<VecDeque<(String, Ticket)>>,
 }
@@ -97,8 +99,18 @@ pub(super) fn plainly(error: &anyhow::Error) -> String {
 
 impl Visit {
     pub(super) fn new(home: Home, vault: VaultFolder, program: PathBuf) -> Self {
-        let (putting, opened, tickets) = Default::default();
-        Self { secret: secret(), home, vault, program, decoders: Semaphore::new(DECODERS), putting, opened, tickets }
+        let (putting, guiding, opened, tickets) = Default::default();
+        Self {
+            secret: secret(),
+            home,
+            vault,
+            program,
+            decoders: Semaphore::new(DECODERS),
+            putting,
+            guiding,
+            opened,
+            tickets,
+        }
     }
 
     /// A session that the page does not keep.

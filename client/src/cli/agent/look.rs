@@ -3,7 +3,8 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use potluck_engine::agent::{AgentFile, Findings, Journal, Settings, Told};
+use potluck_engine::agent::{AgentFile, Findings, Hold, Journal, Settings, Told};
+use potluck_engine::recovery::Recovery;
 
 use crate::agent::report::Report;
 use crate::cli::context::Context;
@@ -36,6 +37,7 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let (mut journal, mut told, settings) = (Journal::read(&vault), Told::read(&vault), Settings::read(&vault));
     journal.gaps = Choices::of(&vault).apply(&journal.gaps);
     let hold = Report::of(&vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
+    let hold = hold.or(Recovery::is_pending(&vault).then_some(Hold::Recovery));
     let records = [vault.clone(), vault.nightly_home().vault(DEFAULT_VAULT)?].map(|it| Record::all(&it));
     let is_nightly =
         |record: &Record| record.profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok();

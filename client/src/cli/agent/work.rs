@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use potluck_engine::agent::{AgentFile, Cause, Journal, Outcome, Settings, Told};
+use potluck_engine::recovery::Recovery;
 use potluck_proto::notice::{Channel, Notice};
 
 use crate::agent::folder::AgentFolder;
@@ -25,8 +26,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         os::end_with_parent();
         os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
     }
-    let turn = AgentFolder::beside(&vault).open(&format!("work-{}", vault.name()))?;
-    turn.try_lock().context("another run has not ended")?;
+    let _turn = AgentFolder::beside(&vault).turn(&vault).context("another run has not ended")?;
     // The default deletes nothing.
     let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
     let (mut journal, begun_ms, profile) =
@@ -35,7 +35,8 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     journal.write(&vault)?;
     // A profile that has vanished is a failure, not a choice.
     let has_vanished = !profile.exists() && scheduled::had_nightly(&vault);
-    let (outcome, ran) = if !has_vanished && Selection::read(&vault).is_ok_and(|it| it.folders.is_empty()) {
+    let is_idle = Selection::read(&vault).is_ok_and(|it| it.folders.is_empty()) && !Recovery::is_pending(&vault);
+    let (outcome, ran) = if !has_vanished && is_idle {
         (Outcome::Nothing, Ran::default())
     } else {
         match Box::pin(run_steps(Run::of_agent(profile), &context.options, screen)).await {
@@ -77,6 +78,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     }
     let key = unattended(&vault)?;
     let is_halted = ran.done.iter().any(|done| matches!(done.ending.code, ExitCode::Damaged | ExitCode::Interrupted));
+    let is_halted = is_halted || Recovery::is_pending(&vault);
     if matches!(outcome, Outcome::PutOff | Outcome::Unreached) || is_halted || key.needs_passphrase()? == Some(true) {
         return Ok(());
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use clap::Args;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text;
@@ -93,6 +94,9 @@ pub(crate) struct Backup {
     /// Only show what would be stored
     #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
+    /// The record of this computer's set-up.
+    #[arg(skip)]
+    pub(crate) setup: Option<Bytes>,
     #[command(flatten)]
     pub(crate) options: Options,
 }
@@ -212,7 +216,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let source = args.source(context, &stdin)?;
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
-    let backup = archive::Backup::new(&session, &source, options);
+    let backup = archive::Backup::new(&session, &source, options).describing(args.setup);
     let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
     let begun = Instant::now();
     let total = if screen.measures() { source.size() } else { 0 };

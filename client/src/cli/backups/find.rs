@@ -19,7 +19,8 @@ use crate::{ExitCode, dates};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Patterns work as in .gitignore files: 'letter*' is a name anywhere, 'photos/*.jpg' the end of a \
-path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder.\n\
+path, '/srv/photos/*.jpg' a whole one, 'photos/' a folder. If nothing has a plain NAME, all names that contain it are \
+shown, in any case; with --json they are not.\n\
 Each version of a file is shown once, with the newest snapshot that has it: 'potluck restore ID PATH' brings it back.\n\
 An earlier version of a present file has a time in its place, for 'potluck get --at TIME PATH'."
 )]
@@ -40,9 +41,22 @@ pub(crate) async fn find(context: &Context<'_>, find: Find) -> anyhow::Result<Ex
     let mut patterns = Patterns::new(Pattern::arguments(&find.patterns), &[], find.ignore_case)?;
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (found, unlisted) = task::find(&session, &state, &mut patterns, &find.filter.filter(), context.screen).await?;
-    tell(context, &found)?;
-    if found.is_empty() && !find.ignore_case && !crate::os::names::IGNORES_CASE {
+    let filter = find.filter.filter();
+    let (mut found, mut unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
+    // A script may rely on whole names.
+    let are_parts =
+        !context.screen.json && find.patterns.iter().all(|it| !it.contains(['*', '?', '[', '/', '\\', '!']));
+    if found.is_empty() && are_parts {
+        let parts = Vec::from_iter(find.patterns.iter().map(|part| format!("*{part}*")));
+        patterns = Patterns::new(Pattern::arguments(&parts), &[], true)?;
+        (found, unlisted) = task::find(&session, &state, &mut patterns, &filter, context.screen).await?;
+    }
+    if found.is_empty() && are_parts {
+        context.screen.remark("no matches: no name has that in it")?;
+    } else {
+        tell(context, &found)?;
+    }
+    if found.is_empty() && !are_parts && !find.ignore_case && !crate::os::names::IGNORES_CASE {
         context.screen.remark("capitals count too: with -i, '*.jpg' also finds CAT.JPG")?;
     }
     if !found.is_empty() {

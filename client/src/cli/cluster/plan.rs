@@ -71,7 +71,7 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     // Imagined machines have no size.
     let room = |scheme| (plan.nodes.is_none() && plan.online.is_none()).then(|| machines.room(scheme));
     context.screen.remark(format!(
-        "On {} machines the default is {default}: it stores {:.2} x, and 1 GiB is readable {} of the time.",
+        "On {} machines the default is {default}: it stores {:.2} x, and a file of 1 GB is readable {} of the time.",
         if room(default).is_some() { "these" } else { "equal" },
         overhead(default),
         human::percent(machines.odds(default).readable)

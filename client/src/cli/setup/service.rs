@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use crate::machine::os::service;
+use crate::machine::rights;
 use crate::machine::service::{ServiceNotice, VERSION};
 
 #[derive(Debug, Subcommand)]
@@ -30,6 +31,8 @@ pub(crate) enum Service {
         #[arg(long)]
         erase: bool,
     },
+    /// Run the commands that arrive on standard input, for a set-up on the page
+    Helper,
     /// What Windows itself starts: the service, or a step as an administrator
     System { words: Vec<String> },
 }
@@ -40,6 +43,7 @@ impl Service {
             Self::Prepare { disk } => service::prepare(&disk, tell)?,
             Self::Start { user, anew } => service::start(user, anew, tell)?,
             Self::Remove { erase } => service::remove(erase)?,
+            Self::Helper => rights::help(std::io::stdin(), std::io::stdout().lock())?,
             Self::System { words } => service::for_system(&words)?,
         }
         Ok(())

@@ -341,14 +341,14 @@ mod tests {
         let total = 99_900 << 20;
         let mut transfer = Transfer { progress: Some(Arc::default()), ..Transfer::default() };
         transfer.step(0, 0, TICK);
-        assert_eq!(transfer.line(total, ROOM), "0 B of 97.6 GiB  0.0 MB/s  0 B sent", "no end is foretold yet");
+        assert_eq!(transfer.line(total, ROOM), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
         for tick in 1..=600 {
             transfer.step(tick * 12_000_000, tick * 23_000_000, TICK);
             let line = transfer.line(total, ROOM);
             assert!(line.len() <= ROOM && line.contains("sent"), "{line}");
             assert_eq!(line.contains("left"), tick >= 9, "{line}");
         }
-        assert_eq!(transfer.line(total, ROOM), "6.7 GiB of 97.6 GiB  120 MB/s  13 min left  12.9 GiB sent");
+        assert_eq!(transfer.line(total, ROOM), "7.2 GB of 105 GB  120 MB/s  13 min left  13.8 GB sent");
         (0..30).for_each(|_| transfer.step(600 * 12_000_000, 600 * 23_000_000, TICK));
         let line = transfer.line(total, ROOM);
         assert!(line.contains("waiting for nodes") && line.len() <= ROOM, "{line}");
@@ -360,7 +360,7 @@ mod tests {
         });
         assert!(transfer.line(total, ROOM).contains("waiting for nodes"), "only signs of life");
         transfer.note = "committing".into();
-        assert_eq!(transfer.line(0, ROOM), "6.7 GiB  committing  12.9 GiB sent");
+        assert_eq!(transfer.line(0, ROOM), "7.2 GB  committing  13.8 GB sent");
         let value = transfer.object("storing", total);
         assert_eq!((value["total"].as_u64(), value["bytes"].as_u64()), (Some(total), Some(7_200_000_000)));
         assert!(value["seconds_left"].is_u64() && value["note"] == "committing" && value["files"] == 0, "{value}");

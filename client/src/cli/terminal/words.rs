@@ -14,14 +14,33 @@ use crate::session::SessionError;
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
 
-/// Reads a file, or standard input without one or for `-`.
-pub(crate) fn text_of(file: Option<&Path>, what: &str) -> anyhow::Result<Zeroizing<String>> {
+/// Reads a whole sheet from a file, or from standard input without one or for `-`.
+pub(crate) fn whole_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
     match file.filter(|path| *path != Path::new("-")) {
         Some(path) => {
             prompt::read_bounded(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
         }
-        None => corrected(prompt::paste(what)?),
+        None => corrected(prompt::paste("the recovery sheet")?),
     }
+}
+
+/// The same where the words are enough. A person who types them is done at the 24th.
+pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {
+    if file.is_some_and(|path| path != Path::new("-")) || !std::io::stdin().is_terminal() {
+        return whole_sheet(file);
+    }
+    eprintln!("Type the 24 words of your recovery sheet, on one line or on several:");
+    let mut text = Zeroizing::new(String::new());
+    while matches!(VaultSecret::from_words(&text), Err(PhraseError::Count { .. } | PhraseError::Missing(_))) {
+        let Some(line) = prompt::ask("")? else { break };
+        text = Zeroizing::new(format!("{}{}\n", *text, *line));
+        // The rest of a pasted sheet must not answer the next questions.
+        if line.starts_with("# Potluck") || line.eq_ignore_ascii_case("Words:") {
+            text = Zeroizing::new(format!("{}{}", *text, *prompt::paste("the rest of the sheet")?));
+            break;
+        }
+    }
+    corrected(text)
 }
 
 /// Reads a vault's words or its sheet. Without a file it needs a terminal.
@@ -29,7 +48,7 @@ pub(crate) fn read_words(file: Option<&Path>) -> anyhow::Result<VaultSecret> {
     if file.is_none() && !std::io::stdin().is_terminal() {
         return Err(SessionError::NotOwner.into());
     }
-    let text = text_of(file, "the vault's 24 words")?;
+    let text = words_or_sheet(file)?;
     let words = text.parse().map(|sheet: RecoverySheet| sheet.secret).or_else(|_| VaultSecret::from_words(&text));
     Ok(words.map_err(|error| NoKey(format!("the words cannot be read: {error}")))?)
 }

@@ -18,7 +18,7 @@ const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and ru
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
-    /// Add a device, and print its token for 'potluck vault join'
+    /// Add a device, and print its token for 'potluck join' or 'potluck vault join'
     Add(Add),
     /// List the added devices
     List(List),
@@ -133,7 +133,9 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         short.map_or(Ok(()), |_| screen.code(&text))?;
         screen.line(text)?;
         screen.remark("")?;
-        screen.remark("On the other machine: potluck vault join -, and paste the token there.")?;
+        screen.remark(
+            "On the other machine, run 'potluck join' and paste the token there. To only read: potluck vault join -",
+        )?;
         screen.remark(format!(
             "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
             add.name,

@@ -10,6 +10,7 @@ use super::protection;
 use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::sheet::ask_for_paper;
+use crate::cli::terminal::exposure::warn_of_words;
 use crate::session::Session;
 use crate::tasks::status::Guarded;
 use crate::tasks::theft::Exposure;
@@ -94,33 +95,10 @@ pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<
     Ok(ExitCode::Success)
 }
 
-/// Warns of the files in the vault from which a locked machine could read the words.
-pub(super) async fn search_for_words(context: &Context<'_>, session: &Session) -> Exposure {
-    let screen = context.screen;
-    let found = waiting(screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
-    let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
-    for file in &found.files {
-        let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
-        let present = file.present.then(|| "remove it with 'potluck rm'".to_string());
-        let steps = present.into_iter().chain((!ids.is_empty()).then(|| format!("run 'potluck forget {ids}'")));
-        screen.warn(format!(
-            "the vault has its 24 words in {}, where a thief with a locked machine can read them. To end that, {}",
-            file.path,
-            Vec::from_iter(steps).join(", and ")
-        ));
-    }
-    if !found.files.is_empty() {
-        screen.warn(
-            "then run 'potluck prune --now --max-unused 0'. The nodes' trash has the words for about a week after that. \
-             First restore what only those snapshots have. To keep them all, move to new words instead: 'potluck vault \
-             move --help'",
-        );
-    } else if !found.complete {
-        screen.warn(
-            "not all files were searched for the words. If you have ever backed your sheet up, use 'potluck find'",
-        );
-    }
-    found
+async fn search_for_words(context: &Context<'_>, session: &Session) -> Exposure {
+    let found =
+        waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+    warn_of_words(context.screen, found)
 }
 
 fn tell(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {

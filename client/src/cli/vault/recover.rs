@@ -14,12 +14,14 @@ use crate::cli::failure::Usage;
 use crate::cli::mount::staged;
 use crate::cli::options::Options;
 use crate::cli::sheet::Paper;
+use crate::cli::terminal::exposure::tell_of_search;
+use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::words::read_words;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::cluster::address::NodeAddress;
 use crate::cluster::join::JoinError;
-use crate::session::{Session, SessionError, State};
-use crate::tasks::theft::{LockedOut, Theft};
+use crate::session::{Session, SessionError, State, VaultFolder};
+use crate::tasks::theft::{Exposure, LockedOut, Theft};
 use crate::tasks::waiting;
 use crate::{ExitCode, dates, human};
 
@@ -101,10 +103,10 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     show_found(context, &session, &state).await?;
     if cfg!(feature = "embedded") && !out.as_ref().is_some_and(|out| out.secret_exposed) {
         screen.remark(
-            "Restore first. For a node and a nightly backup here, then get a new token and run 'potluck join TOKEN'.",
+            "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;
     }
-    let code = out.map_or(Ok(ExitCode::Success), |out| tell(context, &session, &out))?;
+    let code = out.map_or(Ok(ExitCode::Success), |out| tell_of_theft(screen, session.folder(), &out))?;
     session.close().await;
     Ok(code)
 }
@@ -128,16 +130,14 @@ async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks
         given => given,
     };
     let mut out = Box::pin(theft.lock_out(stolen, since, context.screen)).await.context(NOT_OUT)?;
-    out.secret_exposed |= !super::lock::search_for_words(context, session).await.files.is_empty();
-    if since.is_none() {
-        context.screen.warn("without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck snapshots' \
-             before you restore");
-    }
+    let found =
+        waiting(context.screen, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+    out.secret_exposed |= found.as_ref().is_ok_and(|found| !found.files.is_empty());
+    tell_of_search(context.screen, found, since.is_some());
     Ok(out)
 }
 
-fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Result<ExitCode> {
-    let screen = context.screen;
+pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, out: &LockedOut) -> anyhow::Result<ExitCode> {
     if screen.json {
         screen.object(&json!(out))?;
     }
@@ -158,31 +158,43 @@ fn tell(context: &Context<'_>, session: &Session, out: &LockedOut) -> anyhow::Re
             ExitCode::LeftOut
         }
     };
+    let [evict, words, missing] = theft_advice(vault, out);
+    screen.remark(evict)?;
+    if out.secret_exposed {
+        screen.warn(words)
+    } else {
+        screen.remark(words)?
+    }
+    screen.remark(missing)?;
+    Ok(code)
+}
+
+/// What is left to do about the stolen machine's node and about the words, and what is still missing.
+pub(crate) fn theft_advice(vault: &VaultFolder, out: &LockedOut) -> [String; 3] {
     let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
-    screen.remark(format!(
+    let mut evict = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
          the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
-    ))?;
+    );
     if !out.admitted.is_empty() {
-        let names = out.admitted.join(", ");
-        screen.remark(format!("It has admitted {}. Is any of them the thief's?", human::name(names.as_bytes())))?;
+        let names = human::name(out.admitted.join(", ").as_bytes());
+        evict += &format!("\nIt has admitted {names}. Is any of them the thief's?");
     }
     let advice = format!(
         "the thief has your 24 words, and can still read and delete everything. Then move into a vault with new words, \
          with a token from the founder: 'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to \
          new'",
-        session.folder().name()
+        vault.name()
     );
-    match out.secret_exposed {
-        true => screen.warn(format!(
+    let words = match out.secret_exposed {
+        true => format!(
             "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen one, \
              {advice}"
-        )),
-        false => screen.remark(format!("If the stolen machine was not locked, {advice}."))?,
-    }
-    screen.remark(still_missing(out))?;
-    Ok(code)
+        ),
+        false => format!("If the stolen machine was not locked, {advice}."),
+    };
+    [evict, words, still_missing(out)]
 }
 
 fn still_missing(out: &LockedOut) -> String {

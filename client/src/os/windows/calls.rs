@@ -15,8 +15,8 @@ use potluck_proto::os::windows::{checked, wide};
 use windows_sys::Win32::Foundation::{HANDLE_FLAG_INHERIT, SetHandleInformation, WAIT_OBJECT_0};
 use windows_sys::Win32::Storage::FileSystem::LockFile;
 use windows_sys::Win32::System::Console::{
-    CONSOLE_SCREEN_BUFFER_INFO, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode, GetConsoleScreenBufferInfo,
-    SetConsoleMode,
+    CONSOLE_SCREEN_BUFFER_INFO, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode, GetConsoleProcessList,
+    GetConsoleScreenBufferInfo, SetConsoleMode,
 };
 use windows_sys::Win32::System::JobObjects::{
     AssignProcessToJobObject, CreateJobObjectW, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE,
@@ -116,4 +116,11 @@ pub(crate) fn elevate(program: &Path, line: &str, deadline: Duration) -> io::Res
         }
         checked(GetExitCodeProcess(process.as_raw_handle(), &mut code)).map(|()| code)
     }
+}
+
+/// Whether no other process shares this one's console. So it is when Explorer has started it.
+pub(super) fn has_own_console() -> bool {
+    let mut ids = [0; 2];
+    // SAFETY: the list has room for the two ids that the call may write.
+    unsafe { GetConsoleProcessList(ids.as_mut_ptr(), 2) == 1 }
 }

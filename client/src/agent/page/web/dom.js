@@ -104,8 +104,8 @@ export function queue(free) {
 
 /** @param {number} bytes */
 export function size(bytes) {
-  const power = Math.min(5, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
-  return `${Number((bytes / 1024 ** power).toPrecision(3))} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
+  const power = Math.min(5, Math.floor(Math.log10(Math.max(1, bytes) * 1.0005) / 3));
+  return `${Number((bytes / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
 }
 
 /**

@@ -36,9 +36,9 @@ export async function chooseFolder() {
  * Shows the tree. Each tick changes the selection.
  * @param {Selection} selection
  */
-export async function showTree(selection) {
+export async function showTree(selection, tree = part("tree"), said = "settings-said") {
   const paint = () => {
-    for (const box of part("tree").querySelectorAll("input")) {
+    for (const box of tree.querySelectorAll("input")) {
       const covers = (/** @type {string[]} */ paths) => paths.some((above) => isWithin(box.value, above));
       box.checked = covers(selection.folders) && !covers(selection.skipped);
       box.indeterminate = !box.checked && selection.folders.some((below) => isWithin(below, box.value));
@@ -64,7 +64,7 @@ export async function showTree(selection) {
       below.replaceChildren(...names.map((inner) => branch(joined(path, inner), inner)));
       paint();
     };
-    const opener = plainButton(() => attempt("settings-said", toggle), "▶");
+    const opener = plainButton(() => attempt(said, toggle), "▶");
     Object.assign(opener, { ariaLabel: `Folders in ${name}`, ariaExpanded: "false" });
     if (isOpen) opener.click();
     if (path !== "/") {
@@ -77,6 +77,6 @@ export async function showTree(selection) {
   };
   const { path: home } = await call("folders", {});
   const outside = selection.folders.filter((path) => !isWithin(path, home)).map((path) => branch(path, path));
-  part("tree").replaceChildren(branch(home, "My home folder", true), ...outside, branch("/", "The whole machine"));
+  tree.replaceChildren(branch(home, "My home folder", true), ...outside, branch("/", "The whole machine"));
   paint();
 }

@@ -1,7 +1,8 @@
 // The first screen. It never goes on showing a "Yes" that it cannot confirm.
 /** @import { Activity, Status } from "./types" */
 import { call } from "./agent.js";
-import { attempt, capital, date, fill, make, part, size, span, typed } from "./dom.js";
+import { showDoors } from "./club.js";
+import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
 import { showGapsAndClub } from "./gaps.js";
 
 /** How long a verdict is shown before it is asked again, and one that is not known. */
@@ -51,6 +52,7 @@ async function askVerdict() {
   if (!status) return;
   const { answer, last_backup: last, room, share } = status;
   showVerdict(answer);
+  showDoors();
   showGapsAndClub(status, () => (dueMs = 0));
   if (last) {
     const age = (Date.now() - last.time_ms) / 1000;
@@ -64,7 +66,7 @@ async function askVerdict() {
 }
 
 /** The long steps that follow a backup, by the word of their progress. */
-const STEPS = new Map([["checking", "Checking a sample: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "]]);
+const STEPS = new Map([["checking", "Checking a sample: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "], ["fetching", "Bringing files back: "]]);
 
 /** @param {Activity} activity */
 function showActivity({ working, progress, waits_for: hold, next_ms: next, paused_until_ms: pause, runs }) {
@@ -91,6 +93,26 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
   if (lines.length > 0) fill("runs", ...lines);
 }
 
+/** For so long the end of a recovery is shown. */
+const RECOVERED_MS = 7 * 86_400_000;
+
+/** @param {Activity | null} activity */
+function showRecovery(activity) {
+  const recovery = activity?.recovery;
+  part("recovery").hidden = !recovery || (recovery.ended_ms ?? Infinity) < Date.now() - RECOVERED_MS;
+  if (!recovery) return;
+  const { host, bytes, total_bytes: total, files, put_aside: aside, left_out: lost, reasons, ended_ms: ended } = recovery;
+  const lines = ended ? [`From ${host}: ${count(files, "file")}.`] : [
+    `${size(activity.progress?.bytes ?? bytes)} of ${size(total)} from ${host}. You can work meanwhile, and switch the computer off. Backups begin after that.`,
+    ...(recovery.waits ? ["Some files wait for machines that are off. Ask your friends to switch them on."] : []),
+  ];
+  if (aside > 0) lines.push(`Put aside, so that nothing here is overwritten: ${count(aside, "file")}, in ${recovery.aside}.`);
+  lines.push(...recovery.notes);
+  if (lost > 0) lines.push(`${count(lost, "file")} could not come back. “Find files” shows whether an earlier backup has one.`, ...reasons);
+  const title = !ended ? "Your files are coming back" : lost > 0 || recovery.partial ? "Not all your files are back" : "Your files are back";
+  fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, line)));
+}
+
 /** @param {Activity | null} activity */
 function showCauses(activity) {
   // The verdict is newer than the agent's last look, and says these itself.
@@ -115,6 +137,7 @@ export async function refresh() {
     if (activity) showActivity(activity);
     else tile("next", "Not planned here", "Choose folders under Settings.");
     showCauses(activity);
+    showRecovery(activity);
     const run = JSON.stringify(activity?.runs[0] ?? null);
     if (run !== lastRun) [lastRun, dueMs] = [run, Math.min(dueMs, Date.now())];
     if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict();

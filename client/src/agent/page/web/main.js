@@ -5,17 +5,22 @@ import { part } from "./dom.js";
 import { showFind } from "./find.js";
 import { refresh } from "./home.js";
 import { showSettings } from "./settings.js";
+import { clearSetup, followSetup } from "./setup.js";
 
 const REFRESH_MS = 1000;
-const VIEWS = ["home", "find", "settings"];
+const SETUP_MS = 300;
+const VIEWS = ["home", "find", "settings", "setup"];
+
+let isSettingUp = false;
 
 async function route() {
   await enter();
   const [name = "", folder] = location.hash.slice(1).split("/");
-  const view = isLocked() ? "" : VIEWS.includes(name) ? name : "home";
+  if (!isLocked()) isSettingUp = await followSetup().catch(() => isSettingUp);
+  const view = isLocked() ? "" : isSettingUp ? "setup" : VIEWS.includes(name) && name !== "setup" ? name : "home";
   const isNew = view !== "" && part(`${view}-view`).hidden !== false;
   part("locked").hidden = !isLocked();
-  part("tabs").hidden = isLocked();
+  part("tabs").hidden = isLocked() || isSettingUp;
   for (const other of VIEWS) part(`${other}-view`).hidden = other !== view;
   for (const link of part("tabs").querySelectorAll("a")) link.ariaCurrent = link.hash === `#${view}` ? "page" : null;
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
@@ -28,11 +33,14 @@ addEventListener("hashchange", route);
 addEventListener("locked", () => {
   for (const id of ["grid", "trail", "day", "runs", "tree", "put-text"]) part(id).replaceChildren();
   part("putting").hidden = true;
+  part("invitation").hidden = true;
+  clearSetup();
   route();
 });
 await route();
 if (!isLocked()) watchPutting(false);
 for (;;) {
-  if (!isLocked() && !document.hidden) await refresh();
-  await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+  if (!isLocked() && isSettingUp && !(await followSetup().catch(() => true))) await route();
+  if (!isLocked() && !isSettingUp && !document.hidden) await refresh();
+  await new Promise((resolve) => setTimeout(resolve, isSettingUp ? SETUP_MS : REFRESH_MS));
 }

@@ -31,7 +31,48 @@ export interface Activity {
   runs: { begun_ms: number; outcome: string; text: string[] }[];
   causes: { cause: string; title: string; text: string }[];
   undelivered: string[];
+  recovery: {
+    host: string; bytes: number; total_bytes: number; files: number; put_aside: number; aside: string;
+    left_out: number; reasons: string[]; notes: string[]; partial: boolean; waits: boolean; ended_ms: number | null;
+  } | null;
 }
+
+export interface Plan {
+  name: string; time_ms: number; moves: [string, string][]; aside: string; bytes: number; free: number;
+  is_shut_out: boolean; notes: string[]; settings: string[]; commands: string;
+}
+
+export interface Outlook {
+  need: number; is_measured: boolean; seconds: [number, number]; free: number; default: number;
+  may_give_nothing: boolean; prospects: { given: number; files: number; losses: number; limit: string | null }[];
+}
+
+export interface Listed { name: string; time_ms: number; bytes: number; folders: string[]; remark: string | null }
+
+/** See `machine/ways/guide.rs`. */
+export type Question =
+  | { ask: "way" } | { ask: "address" } | { ask: "router" }
+  | { ask: "earlier"; name: string }
+  | { ask: "words"; needs_address: boolean }
+  | { ask: "computer"; computers: Listed[]; asks_which: boolean }
+  | ({ ask: "recovery" } & Plan)
+  | { ask: "folders"; name: string | null; folders: string[] | null }
+  | { ask: "link"; link: string; target: string }
+  | ({ ask: "space" } & Outlook)
+  | { ask: "door"; forward: string; has_refused: boolean }
+  | { ask: "sheet" | "key"; words: string[]; number: number; addresses?: string[] };
+
+export interface Answer {
+  way?: string; text?: string; address?: string; folders?: string[]; skipped?: string[]; computer?: number | null;
+  yes?: boolean; commands?: boolean;
+}
+
+export interface Stand {
+  turn: number; asked: { question: Question; trouble: string | null } | null;
+  warnings: string[]; error: string | null; ended: boolean;
+}
+
+interface Ran<Result> { result: Result; warnings: string[] }
 
 export interface Gap { kind: string; path: string; count: number; bytes: number; stand_ins: number; accepted: boolean }
 
@@ -73,6 +114,10 @@ type Nothing = Record<string, never>;
 
 /** Each call's arguments and answer. */
 export interface Calls {
+  "guide": [{ answer?: [number, Answer]; anew: boolean }, Stand | null];
+  "doors": [Nothing, { machines: { id: string; name: string; address: string | null; invites: boolean }[]; has_node: boolean }];
+  "reach": [{ deputy?: string; key: string }, Ran<{ why: string; steps: string[]; deputy: string | null }>];
+  "invite": [{ name: string }, Ran<{ token: string }>];
   "activity": [Nothing, Activity | null];
   "verdict": [Nothing, Status];
   "back-up": [Nothing, null];

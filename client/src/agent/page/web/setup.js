@@ -1,0 +1,272 @@
+// The ways in. The agent asks; this only shows each question, and keeps no answer.
+/** @import { Answer, Outlook, Plan, Question, Selection, Stand } from "./types" */
+import { call } from "./agent.js";
+import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
+import { chooseFolder, showTree } from "./folders.js";
+
+/** @typedef {{ title: string, parts: (Node | string)[], read: () => Answer, go?: string }} Screen */
+
+/** The turn whose question is on the screen. */
+let shown = -1;
+/** @type {Screen | null} */
+let screen = null;
+
+const text = (/** @type {(Node | string)[]} */ ...parts) => make("p", {}, ...parts);
+
+/**
+ * A field whose text reaches no spell checker and no list of earlier entries.
+ * @template {HTMLInputElement | HTMLTextAreaElement} Input
+ * @param {string} label
+ * @param {Input} input
+ * @returns {[HTMLLabelElement, Input]}
+ */
+function field(label, input) {
+  Object.assign(input, { autocomplete: "off", spellcheck: false, autocapitalize: "off", translate: false });
+  // Extensions that check grammar go by these.
+  for (const name of ["autocorrect", "writingsuggestions", "data-gramm"]) input.setAttribute(name, name === "autocorrect" ? "off" : "false");
+  return [make("label", { className: "field" }, label, input), input];
+}
+
+/**
+ * @param {string} label
+ * @returns {[HTMLLabelElement, HTMLInputElement]}
+ */
+function box(label, checked = false) {
+  const input = make("input", { type: "checkbox", checked });
+  return [make("label", {}, input, label), input];
+}
+
+/**
+ * Radio buttons, and a function for the chosen value.
+ * @template Value
+ * @param {[Value, string, string?][]} options
+ * @param {Value} first
+ * @returns {[HTMLFieldSetElement, () => Value]}
+ */
+function choice(options, first) {
+  let chosen = first;
+  const lines = options.map(([value, label, note = ""]) => make("label", {},
+    make("input", { type: "radio", name: "choice", required: true, checked: value === first, oninput: () => (chosen = value) }),
+    make("span", {}, make("bdi", {}, label), make("small", {}, note))));
+  return [make("fieldset", {}, ...lines), () => chosen];
+}
+
+/**
+ * @param {string} title
+ * @param {string} question
+ * @param {[string, string]} answers
+ * @returns {Screen}
+ */
+function yesOrNo(title, question, [yes, no]) {
+  const [list, chosen] = choice([[true, yes], [false, no]], true);
+  return { title, parts: [text(question), list], read: () => ({ yes: chosen() }) };
+}
+
+/** @returns {Screen} */
+function way() {
+  const [list, chosen] = choice([
+    ["invited", "I have an invitation", "A friend has sent you a text with a long token in it."],
+    ["another", "This is another computer of mine", "You need a code from your first computer, or your 24 words."],
+    ["lost", "I have lost my computer", "Your 24 words bring your files and your settings back."],
+    ["found", "I start a club", "Friends must be able to reach this machine, so it should be on most of the time."],
+  ], "invited");
+  const [label, token] = field("Paste the invitation", make("textarea", { rows: 3 }));
+  list.onchange = () => {
+    label.hidden = !["invited", "another"].includes(chosen());
+    label.firstChild?.replaceWith(chosen() === "invited" ? "Paste the invitation" : "Paste the code, or leave this empty to type your words next");
+  };
+  return { title: "Set Potluck up on this computer", parts: [list, label], read: () => ({ way: chosen(), text: token.value }) };
+}
+
+/** @returns {Screen} */
+function words(/** @type {boolean} */ needsAddress) {
+  const [label, typedWords] = field("The 24 words, in their order", make("textarea", { rows: 4, required: true }));
+  const [where, address] = field("An address from the sheet", make("input", { placeholder: "nas.example.org, or 203.0.113.7:4701" }));
+  return {
+    title: "Your recovery sheet",
+    parts: [text("The words stay on this computer."), label, ...(needsAddress ? [where] : [])],
+    read: () => ({ text: typedWords.value, address: address.value }),
+  };
+}
+
+/** @returns {Screen} */
+function computer(/** @type {Extract<Question, { ask: "computer" }>} */ { computers, asks_which: asksWhich }) {
+  /** @type {[number | null | undefined, string, string][]} */
+  const options = computers.map(({ name, time_ms: ms, bytes, folders, remark }, number) =>
+    [number, remark ? `${name} (${remark})` : name, `Last backup: ${date(ms)}, ${size(bytes)} in ${folders.join(", ")}`]);
+  const [list, chosen] = choice([...options, [null, "None is lost", "This is another computer of mine."]], !asksWhich ? null : computers.length === 1 ? 0 : undefined);
+  const [theft, isStolen] = box("It was stolen, or infected: shut it out at once");
+  const [when, since] = field("When was it last safe? Leave this empty if you do not know.", make("input", { type: "datetime-local" }));
+  when.hidden = true;
+  isStolen.onchange = () => (when.hidden = !isStolen.checked);
+  return {
+    title: asksWhich ? "Which computer is lost?" : "No computer has a backup here",
+    parts: [...(asksWhich ? [list] : []), theft, when],
+    read: () => ({ computer: chosen(), yes: isStolen.checked, text: since.value.replace("T", " ") }),
+  };
+}
+
+/** @returns {Screen} */
+function recovery(/** @type {Plan} */ { name, time_ms: ms, is_shut_out: isOut, notes, moves, aside, bytes, free, settings, commands }) {
+  const [consent, agrees] = box("I wrote these lines, and they may run here");
+  const elsewhere = make("button", { type: "button" }, "Put them into another folder…");
+  elsewhere.onclick = async () => {
+    const folder = await chooseFolder();
+    if (folder) send({ text: folder });
+  };
+  const parts = [
+    text(`${size(bytes)} come back from ${name}, as they were on ${date(ms)}. Small and recent files come first.`),
+    make("ul", { className: "lines" }, ...moves.map(([old, now]) => make("li", {}, make("bdi", {}, old), "→", make("bdi", {}, now)))),
+    text(`Nothing here is overwritten. If a file’s place is taken, it goes into ${aside}.`),
+    ...notes.map((note) => make("p", { className: "said error" }, note)),
+    ...(bytes > free ? [make("p", { className: "said error" }, `Only ${size(free)} are free there. Choose a folder on a larger disk.`)] : []),
+    make("p", { className: "row" }, elsewhere),
+    ...settings.map((sentence) => text(sentence)),
+    ...(commands ? [text("Its nightly backup also had these lines. They can run programs, or delete backups."), make("pre", {}, commands), consent] : []),
+    text(isOut ? "" : `${name} will be shut out of your backups.`),
+  ];
+  return { title: "Your files come back", parts, go: "Bring my files back", read: () => ({ yes: true, commands: agrees.checked }) };
+}
+
+/** @returns {Screen} */
+function folders(/** @type {Extract<Question, { ask: "folders" }>} */ { name, folders: usual }) {
+  const [label, input] = field("Your name, as the other members will see it", make("input", { value: name ?? "", required: true }));
+  /** @type {Selection} */
+  const selection = { folders: usual ?? [], skipped: [], patterns: [], upload: "", download: "" };
+  const tree = make("ul", { className: "tree" });
+  if (usual) attempt("setup-said", () => showTree(selection, tree, "setup-said"));
+  return {
+    title: usual ? "Which folders do you want to keep?" : "Who are you?",
+    parts: [...(name === null ? [] : [label]), tree],
+    read: () => ({ text: input.value, folders: selection.folders, skipped: selection.skipped }),
+  };
+}
+
+/** @returns {Screen} */
+function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow, fast], free, default: usual, may_give_nothing: mayNot, prospects }) {
+  const [label, amount] = field(`How much do you give? Up to ${size(free)} are free.`, make("input", { value: size(usual), required: true }));
+  /** @type {[number, string, string][]} */
+  const options = prospects.map(({ given, files, losses, limit }) => [
+    given,
+    given === 0 ? "Give nothing" : `Give ${size(given)}`,
+    (files === 0 ? "You can keep only what the others lend you." : `You can keep about ${size(files)}, safe from the loss of ${count(losses, "machine")}.`)
+      + (limit ? ` ${capital(limit)} limit that.` : "") + (files > 0 && files < need ? " That is less than your folders have." : ""),
+  ]);
+  const [list, chosen] = choice(options.length === 0 && mayNot ? [[0, "Give nothing", ""], [usual, `Give ${size(usual)}`, ""]] : options, usual);
+  list.onchange = () => (amount.value = chosen() === 0 ? "none" : size(chosen()));
+  const about = `Your folders have ${isAll ? "" : "more than "}${size(need)}. The first backup takes about ${span(slow)} on a line that sends 10 Mbit/s, and ${span(fast)} at 40.`;
+  return {
+    title: "How much space do you give to the others?",
+    parts: [text(need > 0 ? about : ""), list, label, make("p", { className: "quiet" }, "To give space, your system may ask for your password.")],
+    read: () => ({ text: amount.value }),
+  };
+}
+
+/** @returns {Screen} */
+function paper(/** @type {Extract<Question, { ask: "sheet" | "key" }>} */ { ask, words: all, number, addresses = [] }) {
+  const [label, word] = field(`Then type word ${number} from your paper`, make("input", { required: true }));
+  const heading = (/** @type {string} */ name) => make("h2", {}, name);
+  const list = make("ol", { translate: false }, ...all.map((one) => make("li", {}, one)));
+  const sheet = ask === "key"
+    ? [heading("Potluck: the club’s key"), list, text("These words bring back no files. They let you throw a machine out of the club, and invite from a new one. Keep them apart from this computer.")]
+    : [
+      heading("Potluck recovery sheet"), text("Whoever reads these words can read your files. Keep the paper away from this computer, where fire and thieves do not come."),
+      list,
+      heading("Addresses of the club"), make("ul", { translate: false }, ...addresses.map((one) => make("li", {}, one)), make("li", { className: "blank" }), make("li", { className: "blank" })),
+      heading("To get the files back"),
+      text("Install Potluck on any computer, start it, and choose “I have lost my computer”. Type the words and one address. If none answers, nothing is lost: any member can tell you a newer one, and the words never change."),
+      heading("If you inherit this"),
+      text("The photos and papers of this sheet’s owner lie encrypted on the computers of some friends. Only these words open them, and nobody can replace the words. Do as above, and soon: ask the friends to keep their machines running until you have."),
+    ];
+  const print = make("button", { type: "button", onclick: () => window.print() }, "Print");
+  return {
+    title: ask === "key" ? "Print the club’s key too" : "Print this sheet, or copy it by hand",
+    parts: [text("This computer will not keep the words."), make("article", { id: "sheet" }, ...sheet), make("p", { className: "row" }, print), label],
+    go: "I have it on paper",
+    read: () => ({ text: word.value }),
+  };
+}
+
+/** @returns {Screen} */
+function screenOf(/** @type {Question} */ question) {
+  const [label, address] = field("Address", make("input", {}));
+  const read = () => ({ address: address.value });
+  switch (question.ask) {
+    case "way": return way();
+    case "words": return words(question.needs_address);
+    case "computer": return computer(question);
+    case "recovery": return recovery(question);
+    case "folders": return folders(question);
+    case "space": return space(question);
+    case "sheet": case "key": return paper(question);
+    case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
+    case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);
+    case "link": return yesOrNo("A link leads elsewhere", `${question.link} is a link to ${question.target}.`, ["Keep that too", "Leave it out"]);
+    case "router": return yesOrNo("Friends must reach this machine", "May Potluck ask your router for its address and a port?", ["Yes", "No, I open the port myself"]);
+    case "door": return {
+      title: "The way in from other houses",
+      parts: [
+        text(`${question.has_refused ? "The router has opened no port. " : ""}${capital(question.forward)}.`),
+        text("Then type your home’s outside name or address. In a private network such as Tailscale, forward nothing, and type this machine’s address there. Without an address, only this house can join."),
+        label,
+      ],
+      read,
+    };
+  }
+}
+
+/** @param {Stand} stand */
+function show({ turn, asked, warnings, error, ended }) {
+  const isWaiting = !asked && !ended;
+  typed("setup-fields", HTMLFieldSetElement).disabled = !asked;
+  part("setup-wait").hidden = !isWaiting;
+  part("setup-go").hidden = ended;
+  part("setup-anew").hidden = !ended && (!asked || asked.question.ask === "way");
+  fill("setup-warnings", ...warnings.map((warning) => text(`${capital(warning)}`)));
+  if (error) attempt("setup-said", () => Promise.reject(new Error(error)));
+  if (!asked || turn === shown) return;
+  // A question that comes again keeps what was typed.
+  const isRepeated = asked.trouble !== null && part("setup-form").dataset.ask === asked.question.ask;
+  if (!isRepeated || !screen) {
+    screen = screenOf(asked.question);
+    part("setup-form").dataset.ask = asked.question.ask;
+    fill("setup-title", screen.title);
+    fill("setup-go", screen.go ?? "Continue");
+    part("setup-body").replaceChildren(...screen.parts);
+    part("setup-title").focus();
+  }
+  shown = turn;
+  part("setup-said").classList.toggle("error", asked.trouble !== null);
+  fill("setup-said", asked.trouble ? `${capital(asked.trouble)}.` : "");
+}
+
+/** Takes the words off the page. */
+export function clearSetup() {
+  [screen, shown] = [null, -1];
+  part("setup-body").replaceChildren();
+  delete part("setup-form").dataset.ask;
+}
+
+/** Shows how the set-up stands, and says whether it still needs the screen. */
+export async function followSetup() {
+  const stand = await call("guide", { anew: false });
+  if (stand && (!stand.ended || stand.error)) return (show(stand), true);
+  clearSetup();
+  part("arrived").hidden = !stand?.warnings.length;
+  fill("arrived", make("h2", {}, "Potluck is set up, but note this"), ...(stand?.warnings ?? []).map((warning) => text(capital(warning))));
+  return false;
+}
+
+const send = (/** @type {Answer} */ answer) => attempt("setup-said", async () => {
+  const stand = await call("guide", { answer: [shown, answer], anew: false });
+  if (stand) show(stand);
+});
+
+part("setup-form").onsubmit = (event) => {
+  event.preventDefault();
+  if (screen) send(screen.read());
+};
+part("setup-anew").onclick = () => attempt("setup-said", async () => {
+  clearSetup();
+  await call("guide", { anew: true });
+});

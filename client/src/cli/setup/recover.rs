@@ -1,0 +1,146 @@
+//! `potluck recover`: from the words to the files, the settings and the next backup. The agent does the long part.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use potluck_engine::agent::Outcome;
+use potluck_engine::recovery::Recovery;
+
+use super::terminal::Terminal;
+use super::{arrive, needs_terminal};
+use crate::agent::folder::AgentFolder;
+use crate::agent::report::{Report, recovery_object};
+use crate::cli::context::Context;
+use crate::cli::failure::NotCertain;
+use crate::cli::machine::host;
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::{open, signalled};
+use crate::cluster::address::NodeAddress;
+use crate::machine::ways::{self, Loss, Way, Wishes};
+use crate::session::VaultFolder;
+use crate::{ExitCode, dates, human};
+
+/// The time between two looks at the agent's progress.
+const TICK: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Nothing on this computer is overwritten. The agent brings the files back, also after Ctrl-C or a \
+restart, and backs up once they are here. Run this again to see how far it is."
+)]
+pub(crate) struct Recover {
+    /// File with the recovery sheet or its 24 words; - is standard input. Default: you type them
+    #[arg(long, value_name = "FILE")]
+    sheet: Option<PathBuf>,
+    /// The present address or name of any member, if the sheet's do not answer
+    #[arg(long, value_name = "ADDRESS")]
+    at: Option<NodeAddress>,
+    /// The lost computer, if several have backups. With 'none', no files come back
+    #[arg(long, value_name = "NAME")]
+    computer: Option<String>,
+    /// Put the files into this folder. Default: your home folder
+    #[arg(long, short, value_name = "DIR")]
+    target: Option<PathBuf>,
+    /// It was stolen or infected: also change the keys, and bring back the backups that were deleted
+    #[arg(long)]
+    stolen: bool,
+    /// When it was last safe. Later backups are passed over
+    #[arg(long, value_name = "TIME", value_parser = dates::parse, requires = "stolen")]
+    since: Option<u64>,
+    /// Ask nothing, and take the defaults. No command of the lost computer's runs here then
+    #[arg(long, short)]
+    yes: bool,
+    /// Install no service: the agent runs in the background until the machine stops
+    #[arg(long)]
+    no_service: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+    let (context, is_plain) = (&context.at(args.at), args.computer.is_none() && args.target.is_none() && !args.stolen);
+    let vault = host(context).chosen_vault()?;
+    let known = Report::of(&vault, (context.environment.clock)())?.and_then(|report| report.recovery);
+    if known.is_some_and(|it| is_plain && (args.yes || it.ended_ms.is_none())) {
+        if Recovery::is_pending(&vault) {
+            AgentFolder::of(&context.home).request(&vault)?;
+            open::start(context)?;
+        }
+        return watch(context, &vault).await;
+    }
+    needs_terminal(args.yes)?;
+    let words = args.sheet.as_deref().or(context.options.words.as_deref());
+    let loss = Loss { computer: args.computer, is_stolen: args.stolen, since_ms: args.since, target: args.target };
+    let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
+    let wishes = Wishes { asks: !args.yes, no_service: args.no_service, secrets, loss, ..Wishes::default() };
+    let guide = Terminal { context, yes: args.yes, words, sheet: None, locks: false, no_passphrase: false };
+    let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await?;
+    arrive(context, &arrived, true).await
+}
+
+/// Shows the agent's progress until the files are back, or one of its runs has ended without them.
+pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<ExitCode> {
+    let (screen, clock) = (context.screen, &context.environment.clock);
+    let read = || Report::of(vault, clock())?.context("the agent no longer looks after this vault");
+    let last_run = |report: &Report| {
+        report.journal.runs.last().filter(|run| run.outcome != Outcome::Unfinished).map(|run| run.ended_ms)
+    };
+    let before = read()?;
+    if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
+        screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
+    }
+    let meter = Meter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
+    let mut interrupted = std::pin::pin!(signalled());
+    loop {
+        let report = read()?;
+        let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
+        if recovery.ended_ms.is_some() {
+            drop(meter);
+            return sum_up(context, &recovery);
+        }
+        let Some(activity) = &report.activity else {
+            anyhow::bail!("the agent has stopped. 'potluck recover' goes on from there");
+        };
+        meter.set(activity.progress.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(recovery.tally.bytes));
+        if !activity.working && last_run(&report).is_some_and(|ms| Some(ms) != last_run(&before)) {
+            let (_, outcome, said) = report.history().next().context("the agent's journal is gone")?;
+            let text = format!(
+                "not all files are back yet: {}. The agent keeps trying, and backs nothing up meanwhile. To give up, run \
+                 'potluck recover --computer none'",
+                said[1..].join("; ")
+            );
+            return Err(if outcome == Outcome::Failed { anyhow::Error::msg(text) } else { NotCertain(text).into() });
+        }
+        tokio::select! {
+            () = tokio::time::sleep(TICK) => {}
+            () = &mut interrupted => {
+                drop(meter);
+                screen.remark("The agent goes on. 'potluck recover' and your page show how far it is.")?;
+                return Ok(ExitCode::Interrupted);
+            }
+        }
+    }
+}
+
+fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery) -> anyhow::Result<ExitCode> {
+    let Recovery { tally, plan, .. } = recovery;
+    if screen.json {
+        screen.object(&recovery_object(recovery))?;
+    }
+    let (files, host) = (human::count(tally.files, "file"), human::name(plan.host.as_bytes()));
+    screen.remark(format!("Back from {host}: {files}. This computer's own backups have begun."))?;
+    if tally.put_aside > 0 {
+        let (files, aside) = (human::count(tally.put_aside, "file"), human::path(&plan.places.aside));
+        screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
+    }
+    plan.notes.iter().for_each(|note| screen.warn(note));
+    tally.reasons.iter().for_each(|reason| screen.warn(format!("left out: {reason}")));
+    if tally.left_out > 0 {
+        let files = human::count(tally.left_out, "file");
+        screen.warn(format!("{files} left out. 'potluck find NAME' shows whether an earlier backup has one"));
+    }
+    Ok(ExitCode::of_left_out(tally.left_out + u64::from(plan.is_partial)))
+}

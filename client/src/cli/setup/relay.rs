@@ -1,0 +1,118 @@
+//! The ways in for the page: each question is a line of JSON on standard output, and each answer one on standard input.
+
+use std::io::{BufRead, Read};
+use std::path::Path;
+
+use serde_json::{Value, json};
+use zeroize::Zeroizing;
+
+use crate::agent::folder::AgentFolder;
+use crate::agent::selection::on_disk;
+use crate::archive::paths::as_stored;
+use crate::cli::context::Context;
+use crate::cli::failure::{Interrupted, Usage};
+use crate::cli::machine::host;
+use crate::cli::terminal::prompt;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::vault::theft_advice;
+use crate::machine::host::Passphrase;
+use crate::machine::join::PassphraseUse;
+use crate::machine::node::OwnNode;
+use crate::machine::ways::{self, Answer, Guide, Question, Way, Wishes};
+use crate::session::VaultFolder;
+use crate::vault::keys::{VaultSecret, WORD_COUNT};
+use crate::vault::sheet::RecoverySheet;
+
+/// Longest answer, in bytes.
+const ANSWER_LIMIT: u64 = 1 << 20;
+
+struct Relay<'a>(&'a Screen);
+
+/// `potluck agent guide`: sets this computer up, and leaves the first backup to the agent.
+pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
+    let wishes = Wishes { asks: true, ..Wishes::default() };
+    let arrived = Box::pin(ways::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
+    let theft = arrived.locked_out.iter().flat_map(|out| theft_advice(&arrived.join.vault, out));
+    theft.chain(crate::os::lacks_disk_access()).for_each(|advice| context.screen.warn(advice));
+    Ok(AgentFolder::of(&context.home).request(&arrived.join.vault)?)
+}
+
+/// `potluck agent reach`: prints what the node's doctor finds. Standard input has the cluster's key, if that is needed.
+pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
+    let key = prompt::read_bounded(std::io::stdin().lock())?;
+    Ok(context.screen.raw(OwnNode::find(host(context), None)?.examine(deputy, &key)?.as_bytes())?)
+}
+
+impl Relay<'_> {
+    fn exchange(&self, question: Value, trouble: Option<&str>) -> anyhow::Result<Answer> {
+        self.0.raw(Zeroizing::new(format!("{}\n", json!({ "question": question, "trouble": trouble }))).as_bytes())?;
+        let mut line = Zeroizing::new(String::new());
+        if std::io::stdin().lock().take(ANSWER_LIMIT).read_line(&mut line)? == 0 {
+            return Err(Interrupted.into());
+        }
+        Ok(serde_json::from_str(&line)?)
+    }
+
+    /// Shows a paper until the user has typed one of its words.
+    fn show(&self, mut paper: Value, secret: &VaultSecret) -> anyhow::Result<()> {
+        let (index, mut trouble) = (rand::random_range(0..WORD_COUNT), None);
+        (paper["words"], paper["number"]) = (secret.words().into(), (index + 1).into());
+        while !self.exchange(paper.clone(), trouble)?.text.trim().eq_ignore_ascii_case(secret.words()[index]) {
+            trouble = Some("that is not the right word");
+        }
+        Ok(())
+    }
+}
+
+impl Guide for Relay<'_> {
+    type Error = anyhow::Error;
+
+    fn ask(&self, question: &Question<'_>, trouble: Option<&str>) -> anyhow::Result<Answer> {
+        // The page has all paths as a snapshot does.
+        let local = |path: &Path| on_disk(path).unwrap_or_else(|| path.into());
+        let mut shown = serde_json::to_value(question)?;
+        if let Question::Folders { folders: Some(folders), .. } = question {
+            shown["folders"] = folders.iter().map(|path| as_stored(path).to_string_lossy().into_owned()).collect();
+        }
+        let mut answer = self.exchange(shown, trouble)?;
+        answer.folders.iter_mut().for_each(|path| *path = local(path.as_ref()).display().to_string());
+        answer.skipped.iter_mut().for_each(|path| *path = local(path));
+        if matches!(question, Question::Recovery(_)) && !answer.text.is_empty() {
+            *answer.text = local(answer.text.as_ref()).display().to_string();
+        }
+        Ok(answer)
+    }
+
+    fn prepare(&self, _: &VaultFolder) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn words(&self, _: bool) -> anyhow::Result<VaultSecret> {
+        let mut trouble = None;
+        loop {
+            let answer = self.ask(&Question::Words { needs_address: false }, trouble.as_deref())?;
+            match VaultSecret::from_words(&answer.text) {
+                Ok(words) => return Ok(words),
+                Err(why) => trouble = Some(why.to_string()),
+            }
+        }
+    }
+
+    fn passphrase(&self, need: PassphraseUse, _: &VaultFolder, _: bool) -> anyhow::Result<Passphrase> {
+        match need {
+            PassphraseUse::Opening => {
+                Err(Usage("this vault has a passphrase: run 'potluck join' at a terminal".into()).into())
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn hand_over(&self, sheet: &RecoverySheet, _: bool) -> anyhow::Result<bool> {
+        self.show(json!({ "ask": "sheet", "addresses": sheet.addresses() }), &sheet.secret).map(|()| true)
+    }
+
+    fn hand_over_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+        let words = Zeroizing::new(node.cluster_key()?);
+        self.show(json!({ "ask": "key" }), &VaultSecret::from_words(&words)?).map(|()| Some(words))
+    }
+}

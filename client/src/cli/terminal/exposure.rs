@@ -1,0 +1,44 @@
+//! What a search of a vault for its own words has found.
+
+use super::screen::Screen;
+use crate::human;
+use crate::session::SessionError;
+use crate::tasks::theft::Exposure;
+
+/// Warns of the files in the vault from which a locked machine could read the words.
+pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionError>) -> Exposure {
+    let found = found.inspect_err(|why| screen.warn(format!("the vault cannot be read: {why}"))).unwrap_or_default();
+    for file in &found.files {
+        let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
+        let present = file.present.then(|| "remove it with 'potluck rm'".to_string());
+        let steps = present.into_iter().chain((!ids.is_empty()).then(|| format!("run 'potluck forget {ids}'")));
+        screen.warn(format!(
+            "the vault has its 24 words in {}, where a thief with a locked machine can read them. To end that, {}",
+            file.path,
+            Vec::from_iter(steps).join(", and ")
+        ));
+    }
+    if !found.files.is_empty() {
+        screen.warn(
+            "then run 'potluck prune --now --max-unused 0'. The nodes' trash has the words for about a week after that. \
+             First restore what only those snapshots have. To keep them all, move to new words instead: 'potluck vault \
+             move --help'",
+        );
+    } else if !found.complete {
+        screen.warn(
+            "not all files were searched for the words. If you have ever backed your sheet up, use 'potluck find'",
+        );
+    }
+    found
+}
+
+/// Warns of what a thief could still use, or may have left.
+pub(crate) fn tell_of_search(screen: &Screen, found: Result<Exposure, SessionError>, knows_time: bool) {
+    warn_of_words(screen, found);
+    if !knows_time {
+        screen.warn(
+            "without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck \
+             snapshots' before you restore",
+        );
+    }
+}

@@ -1,0 +1,30 @@
+//! A node in a container of its own, beside the agent's. Neither can signal the other, so they share two files next to
+//! the node's folder. The other side is deploy/docker/keep-node.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+
+/// The node runs for as long as this file exists.
+fn switch(data: &Path) -> PathBuf {
+    data.with_added_extension("run")
+}
+
+/// Whether a container has offered to run the node in `data`.
+pub(super) fn keeps(data: &Path) -> bool {
+    data.with_added_extension("kept").exists()
+}
+
+/// The folder of such a node, if the image names one.
+pub(super) fn offered() -> Option<PathBuf> {
+    std::env::var_os("POTLUCK_DATA").map(PathBuf::from).filter(|data| keeps(data))
+}
+
+pub(super) fn start(data: &Path) -> io::Result<()> {
+    durable::replace(&switch(data), b"")
+}
+
+pub(super) fn stop(data: &Path) -> io::Result<()> {
+    std::fs::remove_file(switch(data)).or_else(|error| if switch(data).exists() { Err(error) } else { Ok(()) })
+}

@@ -1,0 +1,100 @@
+//! Gets an administrator's rights from the desktop, for a set-up that has no terminal for sudo's question.
+//!
+//! The desktop asks once: one process of this program stays as root, and runs the node's commands until its caller ends.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Duration;
+
+use potluck_proto::sync::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::error::MachineError;
+use super::os::service_data;
+
+use crate::agent::FOR_PAGE;
+
+/// All that the helper runs, with the service's folder alone.
+const NODE_VERBS: &str = "about init join set status meet invite vaults delegate doctor show-key lock-key";
+
+/// The helper ends after so long without a request. The desktop then asks again.
+const IDLE: Duration = Duration::from_secs(900);
+
+/// How a process has ended.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Ended {
+    pub(super) code: Option<i32>,
+    pub(super) out: String,
+    pub(super) err: String,
+}
+
+static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
+
+/// Runs a program to its end, with this standard input.
+pub(super) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    // A child that ends without reading says why.
+    let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+    let done = child.wait_with_output()?;
+    let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(Ended { code: done.status.code(), out, err })
+}
+
+pub(super) fn come_from_desktop() -> bool {
+    std::env::var_os(FOR_PAGE).is_some()
+}
+
+/// Runs this program as root, with these arguments and this standard input.
+pub(super) fn run_as_root(words: &[String], input: &str) -> Result<Ended, MachineError> {
+    let mut kept = HELPER.lock();
+    kept.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
+    let (mut helper, mut replies) = kept.take().map_or_else(start, Ok).map_err(MachineError::NoRights)?;
+    let mut ask = || {
+        let request = serde_json::to_string(&(words, input))? + "\n";
+        helper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(request.as_bytes())?;
+        let mut reply = String::new();
+        replies.read_line(&mut reply)?;
+        Ok::<Ended, io::Error>(serde_json::from_str(&reply)?)
+    };
+    let ended = ask().map_err(|_| MachineError::NoRights(io::Error::other("the password was not given")))?;
+    *kept = Some((helper, replies));
+    Ok(ended)
+}
+
+fn start() -> io::Result<(Child, BufReader<ChildStdout>)> {
+    let mut pkexec = Command::new("pkexec");
+    pkexec.arg("--disable-internal-agent").arg(std::env::current_exe()?).args(["service", "helper"]);
+    let spawned = pkexec.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+    let mut helper = spawned.map_err(|error| io::Error::new(error.kind(), format!("pkexec: {error}")))?;
+    let replies = BufReader::new(helper.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
+    Ok((helper, replies))
+}
+
+fn is_allowed(words: &[String]) -> bool {
+    let names_folder = |word: &&String| ["--data", "--disk", "--config"].iter().any(|flag| word.starts_with(flag));
+    let folders = words.iter().filter(names_folder).count();
+    let has_services = words.windows(2).any(|pair| pair[0] == "--data" && Path::new(&pair[1]) == service_data());
+    match &Vec::from_iter(words.iter().map(String::as_str))[..] {
+        ["service", "prepare" | "start", ..] => folders == 0,
+        ["node", verb, ..] => NODE_VERBS.split(' ').any(|known| known == *verb) && folders == 1 && has_services,
+        _ => false,
+    }
+}
+
+/// The helper's side: it answers each line of `requests` with one line.
+pub(crate) fn help(requests: impl Read + Send + 'static, mut replies: impl Write) -> io::Result<()> {
+    let (sender, lines) = std::sync::mpsc::sync_channel(0);
+    std::thread::spawn(move || BufReader::new(requests).lines().try_for_each(|line| sender.send(line)));
+    while let Ok(request) = lines.recv_timeout(IDLE) {
+        let (words, input): (Vec<String>, String) = serde_json::from_str(&request?)?;
+        if !is_allowed(&words) {
+            return Err(io::Error::other("only the commands of the node's service run as root"));
+        }
+        // The user can replace the program's file, but not the running program.
+        let ended = run(Command::new("/proc/self/exe").args(words), &input)?;
+        writeln!(replies, "{}", serde_json::to_string(&ended)?)?;
+        replies.flush()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,81 @@
+//! How friends in other houses reach a new cluster.
+
+use std::net::SocketAddr;
+
+use potluck_node::cli::About;
+use potluck_node::network::route::{Family, how_to_forward, is_in_private_network, own_address};
+use potluck_proto::human::Address;
+use potluck_proto::invite::HOST_LIMIT;
+use potluck_proto::whereabouts::is_global;
+
+use super::Wishes;
+use super::guide::{Answer, Asker, Guide, Question, refuse};
+use crate::machine::host::{Host, Notice};
+use crate::machine::join::Join;
+
+fn has_said(wishes: &Wishes, flags: &[&str]) -> bool {
+    wishes.settings.iter().any(|(flag, _)| flags.contains(flag))
+}
+
+fn is_behind_router() -> bool {
+    own_address(Family::V4).is_some_and(|ip| !is_global(ip))
+}
+
+/// Whether friends in other houses can use this address, at least those in the same private network.
+fn leads_in(place: &Address) -> bool {
+    !place.is_inner() || matches!(place, Address::Numeric(at) if is_in_private_network(at.ip()))
+}
+
+/// The node's setting, if a founder behind a router lets it ask that for a port.
+pub(super) fn port_mapping<G: Guide>(
+    asker: &Asker<'_, G>,
+    join: &Join<'_>,
+    wishes: &Wishes,
+) -> Result<Option<(&'static str, String)>, G::Error> {
+    let is_open = join.founds() && !has_said(wishes, &["advertise", "port-mapping", "listen"]) && is_behind_router();
+    let agrees = is_open && asker.asks && asker.until(Question::Router, |answer| Ok(answer.yes))?;
+    Ok(agrees.then(|| ("port-mapping", "on".into())))
+}
+
+/// Gives a founder that is still alone an outside address.
+pub(super) fn settle<G: Guide>(
+    host: Host<'_>,
+    asker: &Asker<'_, G>,
+    join: &Join<'_>,
+    about: About,
+    wishes: &Wishes,
+) -> Result<About, G::Error> {
+    let Some(table) = about.known_members().filter(|table| table.members().count() == 1) else { return Ok(about) };
+    let mut doors = table.doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, door)| door);
+    if let Some(door) = doors.find(|door| leads_in(door) && !matches!(door, Address::Numeric(SocketAddr::V6(_)))) {
+        host.listener.tell(Notice::Door(&door));
+        return Ok(about);
+    }
+    if !asker.asks || has_said(wishes, &["advertise"]) || about.listen.ip().is_loopback() {
+        return Ok(about);
+    }
+    let port = about.listen.port();
+    let read = |answer: &Answer| match Address::read(&answer.address, port) {
+        _ if answer.address.trim().is_empty() => Ok(None),
+        Ok(place) if !leads_in(&place) => {
+            refuse("that works only inside this house. Your router's page shows the outside address")
+        }
+        Ok(Address::Named(host, _)) if host.len() > HOST_LIMIT => {
+            refuse(format!("an invite holds a name of at most {HOST_LIMIT} letters"))
+        }
+        place => place.map(Some).or_else(refuse),
+    };
+    match asker.until(Question::Door { forward: &how_to_forward(port), has_refused: about.maps_port }, read)? {
+        Some(place) => Ok(join.advertise(&place)?),
+        None => Ok(about),
+    }
+}
+
+/// Whether this machine behind a router could open a second way in, while the whole cluster depends on one.
+pub(crate) fn second_door(about: &About) -> bool {
+    let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
+    let is_home = is_behind_router() && about.listen.ip().is_unspecified();
+    // A club in one house, or in a private network, needs no port.
+    let is_home = is_home && table.doors(None, |node| *node != own).iter().any(|(_, door)| !door.is_inner());
+    is_home && !about.is_founders() && !about.maps_port && !table.way(&own).is_open() && table.open_doors().len() < 2
+}

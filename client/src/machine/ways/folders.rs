@@ -1,0 +1,140 @@
+//! Which folders are kept, and under which name the others know the member.
+
+use std::path::{Path, PathBuf};
+
+use potluck_proto::text::bare;
+
+use super::guide::{Answer, Asker, Guide, Question, refuse};
+use crate::archive::Source;
+use crate::human;
+use crate::machine::error::MachineError;
+use crate::machine::host::{Host, Notice};
+use crate::session::home::expanded;
+
+/// How deep `join` looks for links, and how many it offers.
+const LINK_LEVELS: usize = 2;
+const LINKS_OFFERED: usize = 10;
+
+pub(super) struct Belongings {
+    /// The person's name, if that was asked for.
+    pub(super) name: Option<String>,
+    pub(super) folders: Vec<PathBuf>,
+    /// Paths below them that are left out.
+    pub(super) skipped: Vec<PathBuf>,
+}
+
+/// The default folders are the `present` ones, or the home folder.
+pub(super) fn choose<G: Guide>(
+    asker: &Asker<'_, G>,
+    asks_name: bool,
+    given: Option<Vec<PathBuf>>,
+    present: Option<Vec<PathBuf>>,
+) -> Result<Belongings, G::Error> {
+    let default = given.clone().or(present).or_else(|| Some(vec![std::env::home_dir()?]));
+    let default = default.ok_or(MachineError::Refused("HOME is not set: name what to keep with --folder".into()))?;
+    if !asker.asks || (given.is_some() && !asks_name) {
+        return Ok(Belongings { name: None, folders: default, skipped: Vec::new() });
+    }
+    let login = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
+    let read = |answer: &Answer| {
+        let name = asks_name.then(|| super::name(&answer.text)).transpose()?;
+        // A folder that was kept before may be on a disk that is absent now.
+        let each = |typed: &String| match default.iter().find(|known| known.as_os_str() == typed.as_str()) {
+            Some(known) => Ok(vec![known.clone()]),
+            None => list(typed),
+        };
+        let typed = || Ok(answer.folders.iter().map(each).collect::<Result<Vec<_>, _>>()?.concat());
+        let folders = given.clone().map_or_else(typed, Ok::<_, MachineError>)?;
+        Ok(Belongings { name, folders, skipped: answer.skipped.clone() })
+    };
+    let question =
+        Question::Folders { name: asks_name.then_some(&login), folders: given.is_none().then_some(&default) };
+    asker.until(question, read)
+}
+
+/// Offers to keep what lies behind the links near the top of the folders. The first backup finds the deeper ones.
+pub(super) fn with_targets<G: Guide>(
+    host: Host<'_>,
+    asker: &Asker<'_, G>,
+    mut folders: Vec<PathBuf>,
+) -> Result<Vec<PathBuf>, G::Error> {
+    // The backup itself says why a folder cannot be read.
+    let Ok(source) = Source::files(&folders) else { return Ok(folders) };
+    let real = folders.iter().flat_map(|folder| potluck_proto::os::canonical(folder));
+    let links = Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_LEVELS)).take(LINKS_OFFERED));
+    for (link, place) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
+        let (link, target) = (&human::path(&link), &human::path(&place));
+        let is_kept = folders.iter().any(|folder| place.starts_with(folder));
+        if !asker.asks {
+            host.listener.tell(Notice::LinkLeadsOut { link, target });
+        } else if !is_kept && asker.until(Question::Link { link, target }, |answer| Ok(answer.yes))? {
+            folders.push(place);
+        }
+    }
+    Ok(folders)
+}
+
+/// A folder on a further disk for the node.
+pub(super) fn disk(named: &Path) -> Result<PathBuf, MachineError> {
+    let found = potluck_proto::os::canonical(&expanded(named.into())).ok().filter(|found| found.is_dir());
+    found.map_or_else(|| refuse(format!("there is no folder {}. Nothing was changed", human::path(named))), Ok)
+}
+
+/// A folder for a lost computer's files. It is made if the one above it exists.
+pub(super) fn target(named: &Path) -> Result<PathBuf, MachineError> {
+    let place = std::path::absolute(expanded(named.into()))?;
+    match std::fs::create_dir(&place) {
+        Err(error) if !place.is_dir() => refuse(format!("{} cannot be made: {error}", human::path(&place))),
+        _ if !crate::os::may_write(&place) => refuse(format!("you may not write in {}", human::path(&place))),
+        _ => folder(&potluck_proto::os::canonical(&place)?),
+    }
+}
+
+/// Reads folders with commas or blanks between them. A name that exists is never split.
+fn list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
+    let each = |parts: &mut dyn Iterator<Item = &str>| -> Result<Vec<PathBuf>, MachineError> {
+        parts.map(bare).filter(|part| !part.is_empty()).map(|part| folder(Path::new(part))).collect()
+    };
+    if answer.eq_ignore_ascii_case("none") {
+        return Ok(Vec::new());
+    }
+    each(&mut [answer].into_iter()).or_else(|_| each(&mut answer.split([',', ';']))).or_else(|why| {
+        // A terminal escapes the blanks of a folder that is dropped on it.
+        let unescaped = answer.replace("\\ ", " ");
+        each(&mut unescaped.split(',')).or_else(|_| each(&mut answer.split(' '))).map_err(|_| why)
+    })
+}
+
+/// The absolute path of something to keep. A relative one is also looked for in the home folder.
+pub(super) fn folder(named: &Path) -> Result<PathBuf, MachineError> {
+    let places = [Some(expanded(named.into())), std::env::home_dir().map(|home| home.join(named))];
+    let found =
+        places.into_iter().flatten().find(|place| place.exists()).and_then(|place| std::path::absolute(place).ok());
+    match found {
+        Some(path) if path.to_str().is_some() => Ok(path.components().collect()),
+        Some(path) => refuse(format!("the name {} is not UTF-8: name a folder above it", human::path(&path))),
+        None => refuse(format!("there is no folder {}", human::path(named))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn folders_are_read_as_people_list_them() {
+        let top = tempfile::tempdir().unwrap();
+        let [plain, blank, comma] = ["a", "my photos", "b, c"].map(|name| top.path().join(name));
+        [&plain, &blank, &comma].iter().for_each(|path| std::fs::create_dir(path).unwrap());
+        let [a, photos, both] = [&plain, &blank, &comma].map(|path| path.to_str().unwrap());
+        for typed in
+            [format!("{a}, {photos}"), format!("'{a}/';\"{photos}\","), format!("{a},{}", photos.replace(' ', "\\ "))]
+        {
+            assert_eq!(list(&typed).unwrap(), [plain.clone(), blank.clone()], "{typed}");
+        }
+        assert_eq!(list(both).unwrap(), [comma.as_path()]);
+        assert_eq!(list(&format!("{a} {a}")).unwrap().len(), 2);
+        assert!(list("None").unwrap().is_empty());
+        assert!(list(&format!("{a}, {a}x")).unwrap_err().to_string().ends_with("ax"));
+    }
+}

@@ -1,0 +1,267 @@
+//! Takes another computer's settings over, as its last backup has recorded them.
+//!
+//! A stolen computer can record anything. So only the keys that choose files and speeds are taken without a question.
+
+use std::path::PathBuf;
+
+use potluck_engine::agent::Settings;
+use potluck_engine::recovery::{LostComputer, Places};
+use potluck_proto::durable;
+use potluck_proto::human::Span;
+use toml::{Table, Value};
+
+use crate::archive::paths::as_stored;
+use crate::archive::readable_snapshots;
+use crate::machine::agent;
+use crate::machine::error::{MachineError, step, unwritten};
+use crate::machine::host::{Host, Notice, Passphrase};
+use crate::machine::nightly::Nightly;
+use crate::session::{Choices, VaultFolder};
+use crate::tasks::waiting;
+use crate::{human, os};
+
+/// The profile's keys above its sections and under `[backup]` that can do no harm.
+const SPEEDS: [&str; 2] = ["limit-upload", "limit-download"];
+const FILTERS: [&str; 10] = [
+    "exclude",
+    "exclude-path",
+    "exclude-caches",
+    "exclude-if-present",
+    "exclude-larger-than",
+    "exclude-xattr",
+    "one-file-system",
+    "tag",
+    "compression",
+    "read-concurrency",
+];
+
+/// Beside the profile: the lost computer's own, if not all of it was taken.
+const FORMER: &str = "nightly.former.toml";
+
+/// A lost computer's settings, with this computer's paths.
+#[derive(Default)]
+pub(super) struct Inheritance {
+    folders: Vec<PathBuf>,
+    settings: Option<Settings>,
+    choices: Option<Choices>,
+    /// The text of its profile, the harmless part of that, and the rest.
+    profile: Option<String>,
+    plain: Table,
+    rest: Table,
+}
+
+/// A table with its keys spelled as flags are.
+fn respelled(table: Table) -> Table {
+    let spelled = |key: String| key.trim().trim_start_matches('-').to_lowercase().replace('_', "-");
+    table.into_iter().map(|(key, value)| (spelled(key), value)).collect()
+}
+
+/// Splits a profile into its harmless part and the rest. Neither has the paths, nor the device that backs up.
+fn split(profile: Table, places: &Places) -> (Table, Table) {
+    let (mut plain, mut rest): (Table, Table) =
+        respelled(profile).into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
+    rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
+    if let Some(Value::Table(backup)) = rest.get("backup").cloned() {
+        let (mut filters, mut others): (Table, Table) =
+            respelled(backup).into_iter().partition(|(key, _)| FILTERS.contains(&key.as_str()));
+        others.remove("paths");
+        for key in ["exclude", "exclude-path"] {
+            let Some(value) = filters.get_mut(key) else { continue };
+            let moved = |value: &Value| {
+                let place = value.as_str().and_then(|text| Some((places.of_setting(text)?, text.ends_with('/'))));
+                place.map_or(value.clone(), |(place, is_folder)| match key {
+                    "exclude" => format!("{}{}", as_stored(&place).display(), if is_folder { "/" } else { "" }).into(),
+                    _ => place.display().to_string().into(),
+                })
+            };
+            *value = Value::Array(value.as_array().map_or(vec![moved(value)], |all| all.iter().map(moved).collect()));
+        }
+        plain.insert("backup".into(), filters.into());
+        if others.is_empty() {
+            rest.remove("backup")
+        } else {
+            rest.insert("backup".into(), others.into())
+        };
+    }
+    (plain, rest)
+}
+
+fn merged(mut plain: Table, rest: Table) -> Table {
+    for (key, value) in rest {
+        match (plain.get_mut(&key), value) {
+            (Some(Value::Table(filters)), Value::Table(others)) => filters.extend(others),
+            (_, value) => _ = plain.insert(key, value),
+        }
+    }
+    plain
+}
+
+/// Where notices go, without any password.
+fn targets(Settings { notify, .. }: &Settings) -> String {
+    let host = |address: &str| {
+        let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split(['/', '?']).next();
+        authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default().to_owned()
+    };
+    let named = [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)];
+    let named = named.into_iter().filter(|(_, address)| !address.is_empty());
+    let all = notify.desktop.then(|| "this desktop".to_owned()).into_iter();
+    let all = all.chain((!notify.mail.is_empty()).then(|| {
+        let lacks =
+            if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
+        format!("{} by {}{lacks}", notify.mail, host(&notify.smtp))
+    }));
+    let all = Vec::from_iter(all.chain(named.map(|(kind, address)| format!("{kind} at {}", host(address)))));
+    human::name(if all.is_empty() { "nobody".into() } else { all.join(", ") }.as_bytes())
+}
+
+impl Inheritance {
+    /// If a thief may have written them, the rules for thinning are the usual ones, and the whole profile needs consent.
+    pub(super) fn of(lost: &LostComputer, places: &Places) -> Self {
+        let folders = lost.main().snapshot.paths.iter().map(|path| places.of(path)).collect();
+        let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
+        let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
+        let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
+        let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), text.parse::<Table>().ok()?)));
+        let (mut plain, mut rest) = profile.clone().map(|(_, table)| split(table, places)).unwrap_or_default();
+        if places.is_doubted {
+            settings.iter_mut().for_each(|settings| settings.keep = Default::default());
+            (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
+        }
+        if let Some(Choices { accepted, .. }) = &mut choices {
+            let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
+            *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
+        }
+        Self { folders, settings, choices, profile: profile.map(|(text, _)| text), plain, rest }
+    }
+
+    /// What comes back, and what does not.
+    pub(super) fn sentences(&self) -> Vec<String> {
+        let schedule = self.settings.as_ref().map(|it @ Settings { every, time: (hour, minute), hours, .. }| {
+            let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
+            format!(
+                "Backups go on every {} from {hour:02}:{minute:02}{hours}. Notices go to {}.",
+                Span(*every),
+                targets(it)
+            )
+        });
+        let keys = self.plain.iter().flat_map(|(key, value)| match value {
+            Value::Table(filters) => Vec::from_iter(filters),
+            value => vec![(key, value)],
+        });
+        let rules = Vec::from_iter(keys.map(|(key, value)| human::name(format!("{key} = {value}").as_bytes())));
+        let rules = match &self.profile {
+            None => Some("It does not say what was left out of the backups either.".into()),
+            Some(_) => (!rules.is_empty())
+                .then(|| format!("What is left out, and the speeds, are as before: {}.", rules.join("; "))),
+        };
+        let schedule =
+            schedule.unwrap_or("That backup has no hours and no notices in it: set them again on your page.".into());
+        [schedule].into_iter().chain(rules).collect()
+    }
+
+    /// The settings that the member must see first, as they would stand in the files.
+    pub(super) fn commands(&self) -> String {
+        let metrics = self.settings.iter().map(|it| &it.metrics).filter(|path| !path.as_os_str().is_empty());
+        let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
+        let text = metrics.collect::<String>() + &self.rest.to_string();
+        Vec::from_iter(text.lines().map(|line| human::name(line.as_bytes()))).join("\n")
+    }
+
+    /// Writes them, unless this computer has settings of its own. Returns the folders that it is to back up.
+    pub(super) fn take(
+        mut self,
+        host: Host<'_>,
+        vault: &VaultFolder,
+        takes_commands: bool,
+    ) -> Result<Vec<PathBuf>, MachineError> {
+        let (nightly, has_commands) = (Nightly::of(vault)?, !self.commands().is_empty());
+        let own = nightly.folders()?.unwrap_or_default();
+        // Folders of a recovery that was begun with another target have no files yet.
+        let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
+        self.folders.extend(own);
+        if nightly.has_run() {
+            return Ok(self.folders);
+        }
+        if let Some(mut settings) = self.settings {
+            settings.enabled = false;
+            if !takes_commands {
+                settings.metrics = PathBuf::new();
+            }
+            agent::entrust(vault, &settings, (host.environment.clock)())?;
+        }
+        if let Some(choices) = self.choices {
+            Choices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
+        }
+        let text = self.profile.unwrap_or_default();
+        let is_one_backup = self.rest.get("backup").is_none_or(Value::is_table);
+        if has_commands && !(takes_commands && is_one_backup) {
+            let file = vault.path().join(FORMER);
+            durable::replace(&file, text.as_bytes()).map_err(unwritten(&file))?;
+            host.listener.tell(Notice::CommandsLeftOut(&file));
+            self.rest.clear();
+        }
+        // Potluck's own folder can be left out only of a folder that exists.
+        for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
+            std::fs::create_dir_all(folder).map_err(unwritten(folder))?;
+        }
+        nightly.begin_with(merged(self.plain, self.rest), &self.folders).map(|()| self.folders)
+    }
+}
+
+/// Lets a further computer's notices go where those of the member's last computer go. A failure is only a notice.
+pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
+    let taken = Box::pin(async {
+        if Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
+            return Ok(None);
+        }
+        let session = host.open(vault, passphrase).await?;
+        let computers = async {
+            let state = session.state().await?;
+            LostComputer::all(&session, &state, &readable_snapshots(&session, &state, host.observer).await?).await
+        };
+        let computers = computers.await;
+        session.close().await;
+        let settings =
+            |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?));
+        let mut computers = computers?.into_iter().filter(|it| it.is_owners && !it.is_revoked);
+        let Some((name, Settings { notify, .. })) = computers.find_map(|it| settings(&it)) else { return Ok(None) };
+        let mut own = Settings::default();
+        (own.enabled, own.notify) = (false, notify);
+        // This computer's pings would hide that the other one has stopped.
+        own.notify.ping.clear();
+        agent::entrust(vault, &own, (host.environment.clock)())?;
+        Ok::<_, MachineError>(Some((name, targets(&own))))
+    });
+    host.listener.tell(Notice::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_chooses_files_and_speeds_comes_without_a_question() {
+        let places = r#"{"old_home": "/C/Users/ann", "home": "/home/anna", "aside": "/home/anna/From pc", "staying": [],
+            "in_use": [], "is_doubted": false}"#;
+        let profile = r#"
+            home = 'x'
+            Limit_Upload = '2MB'
+            BEFORE = 'evil'
+            passphrase-command = 'evil'
+            [Backup]
+            paths = ['C:\Users\ann']
+            exclude_path = 'C:\Users\ann\Films'
+            exclude = ['*.tmp', '/C/Users/ann/*/cache/']
+            stdin-command = 'evil'
+            [forget]
+            keep-last = 1
+        "#;
+        let (plain, rest) = split(profile.parse().unwrap(), &serde_json::from_str(places).unwrap());
+        let filters = "exclude = ['*.tmp', '/home/anna/*/cache/']\nexclude-path = ['/home/anna/Films']";
+        assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
+        let commands =
+            "before = 'evil'\npassphrase-command = 'evil'\nbackup.stdin-command = 'evil'\nforget.keep-last = 1";
+        assert_eq!(rest, commands.parse().unwrap());
+    }
+}

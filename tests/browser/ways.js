@@ -1,0 +1,182 @@
+// One visit to a page that a case in tests/cases/page has opened: node ways.js STORY ADDRESS [WORD...]
+import assert from "node:assert/strict";
+import { browser, inspect, open, says } from "./browser.js";
+
+const [story, address, ...words] = process.argv.slice(2);
+const page = await open(address);
+const requests = [];
+page.on("request", (request) => requests.push(request.url()));
+
+let screens = 0;
+const button = (name) => page.getByRole("button", { name });
+const go = () => page.locator("#setup-go").click();
+
+// Waits for a screen of the set-up, counts it, and checks its looks.
+async function screen(title, name) {
+  await says(page, "setup-title", title);
+  await page.locator("#setup-body > *").first().waitFor({ state: "attached" });
+  screens += 1;
+  await inspect(page, `way-${name}`, "light", "dark-phone");
+}
+
+async function way(name) {
+  await screen("Set Potluck up", "first");
+  await page.getByLabel(name).check();
+}
+
+// The member's page is the last screen.
+async function arrives(most) {
+  await page.locator("#home-view").waitFor();
+  assert(screens + 1 <= most, `${screens + 1} screens`);
+  console.error(`${story}: ${screens + 1} screens`);
+}
+
+// The words are in no address, in no storage, and no longer on the page.
+async function forgets(all) {
+  const kept = await page.evaluate(() => JSON.stringify([location.href, localStorage, sessionStorage, document.cookie, document.body.textContent]));
+  for (const part of [all.slice(0, 3).join(" "), all.slice(0, 3).join("")]) assert(![kept, ...requests].join().includes(part));
+}
+
+async function typesWords([all, place]) {
+  await screen("Your recovery sheet", "words");
+  const field = page.getByLabel("The 24 words, in");
+  assert.deepEqual(await field.evaluate((it) => [it.spellcheck, it.autocomplete]), [false, "off"]);
+  await field.fill(all.replace(/^\w+/, "potluck"));
+  await page.getByLabel("An address").fill(place);
+  await go();
+  await says(page, "setup-said", 'word 1, "potluck"');
+  await field.fill(all);
+  await go();
+}
+
+async function copiesPaper(title, name) {
+  await screen(title, name);
+  const all = await page.locator("#sheet ol li").allInnerTexts();
+  const number = (await page.innerText("#setup-body")).match(/type word (\d+)/)[1];
+  await page.emulateMedia({ media: "print" });
+  assert.equal((await page.innerText("body")).trim(), (await page.innerText("#sheet")).trim());
+  await page.emulateMedia({ media: "screen" });
+  await page.getByLabel("type word").fill("potluck");
+  await go();
+  await says(page, "setup-said", "not the right word");
+  await page.getByLabel("type word").fill(all[number - 1]);
+  await go();
+  return all;
+}
+
+async function loses(paper) {
+  await way("I have lost my computer");
+  await go();
+  await typesWords(paper);
+  await screen("Which computer is lost", "computer");
+  await go();
+  await screen("Your files come back", "recovery");
+}
+
+const stories = {
+  async invite([name]) {
+    await page.getByLabel("Your friend’s name").fill(name);
+    await button("Make an invitation").click();
+    await says(page, "invite-said", "Send this text");
+    await inspect(page, "way-invite", "light");
+    console.log(await page.inputValue("#invitation"));
+  },
+  async invited([letter]) {
+    await way("I have an invitation");
+    await page.getByLabel("Paste the invitation").fill(letter);
+    await go();
+    await screen("Which folders", "folders");
+    await page.getByLabel("Downloads", { exact: true }).uncheck();
+    await go();
+    await screen("How much space", "space");
+    await says(page, "setup-body", /first backup takes.*Give nothing.*You can keep about/s);
+    await page.getByLabel("How much do you give").fill("1 GB");
+    await go();
+    await says(page, "setup-title", "Print this sheet");
+    assert.equal(screens, 3);
+  },
+  async sheet() {
+    screens = 3;
+    await says(page, "sheet", /203\.0\.113\.\d+:4701.*If you inherit this/s);
+    const all = await copiesPaper("Print this sheet", "sheet");
+    await arrives(5);
+    await forgets(all);
+  },
+  async lost(paper) {
+    await loses(paper);
+    await says(page, "setup-body", /Notices go to this desktop, a webhook.*touch ~\/ran/s);
+    await go();
+    await arrives(5);
+    await says(page, "recovery", /Your files are back.*From cat-pc/s);
+    await inspect(page, "way-recovered", "light");
+    await forgets(paper[0].split(" "));
+  },
+  async another(paper) {
+    await way("This is another computer");
+    await go();
+    await typesWords(paper);
+    await screen("Which folders", "folders");
+    await go();
+    await arrives(4);
+  },
+  async found([place]) {
+    await way("I start a club");
+    await go();
+    await screen("Which folders", "name");
+    await page.getByLabel("Your name").fill("Ann");
+    await go();
+    await screen("How much space", "first-space");
+    await page.getByLabel("How much do you give").fill("1 GB");
+    await go();
+    await screen("Friends must reach", "router");
+    await page.getByLabel("No, I open").check();
+    await go();
+    await screen("The way in", "door");
+    await page.getByLabel("Address", { exact: true }).fill(place);
+    await go();
+    await says(page, "sheet", place);
+    await copiesPaper("Print this sheet", "sheet");
+    await copiesPaper("Print the club’s key", "key");
+    await arrives(8);
+  },
+  async joins([token, folder]) {
+    await way("I have an invitation");
+    await page.getByLabel("Paste the invitation").fill(token);
+    await go();
+    await screen("Which folders", "joins-folders");
+    await page.getByLabel(folder, { exact: true }).waitFor();
+    await go();
+    await screen("How much space", "joins-space");
+    await page.getByLabel("How much do you give").fill("1 GB");
+    await go();
+    console.log((await copiesPaper("Print this sheet", "joins-sheet")).join(" "));
+    await arrives(5);
+  },
+  async safe() {
+    await says(page, "home-view", /Yes/);
+  },
+  async recovers(paper) {
+    await loses(paper);
+    await go();
+    await arrives(5);
+    await says(page, "recovery", "Your files are back");
+  },
+  async reach([expected]) {
+    await button("Test this machine").click();
+    await says(page, "reach-said", /^(?!Other members try to).+/s);
+    assert((await page.innerText("#reach-said")).includes(expected));
+  },
+  async deputy([door, key]) {
+    await stories.reach(["your deputy"]);
+    assert((await page.innerText("#doors")).includes(door) && (await button("Make this my deputy").isVisible()));
+    await page.getByLabel("The 24 words of the club’s key").fill(key);
+    await button("Make this my deputy").click();
+    await says(page, "reach-said", "can invite from now on");
+  },
+};
+
+try {
+  await stories[story](words);
+} finally {
+  await browser.close();
+}

@@ -1,0 +1,70 @@
+# A NAS with the two containers of deploy/docker/nas.yaml, run by crun and set up from a browser in its house.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+source "$cases/recovering.bash"
+
+crun() { command crun --root="$here/$nas/crun" --cgroup-manager=disabled "$@"; }
+inside() { on nas crun --root="$here/$nas/crun" --cgroup-manager=disabled exec agent potluck "$@"; }
+trap 'end_all; for name in node agent; do crun kill $name KILL 2>/dev/null || true; done' EXIT
+
+# up, down: what `docker compose` does under these names. The folder $nas is the machine's disk.
+up() {
+    local name
+    for name in node agent; do on nas "$cases/page/container.py" $name "$nas" >"$name.log" 2>&1 & done
+    eventually grep https: agent.log
+}
+is_down() { same "$(crun list --quiet)" ""; }
+down() {
+    crun kill agent TERM
+    crun kill node TERM
+    eventually is_down
+}
+
+address() { grep -o 'https://.*' agent.log | tail -n 1; }
+browses() { POTLUCK_CHROMIUM=${CHROMIUM:-} on laptop node "$cases/../browser/ways.js" "$1" "$(address)" "${@:2}"; }
+answers() { same "$(on laptop curl --insecure --silent --output /dev/null --write-out '%{http_code}' "${@:2}")" "$1"; }
+snapshots() { same "$(inside snapshots --json | wc -l)" "$1"; }
+
+case_a_nas_joins_is_recreated_and_is_replaced() {
+    needs crun node "${CHROMIUM:-chromium}" curl
+    club
+    # crun refuses a mix of both kinds of control groups, even if it is to use none.
+    mount -t tmpfs cgroups /sys/fs/cgroup
+    behind nas keeps
+    host laptop nas-router
+    nas=first
+    install -D -m 600 -o 1026 -g 100 /dev/stdin first/volume1/homes/dan/letter <<<'Dear all'
+    install -D /dev/stdin first/volume1/photo/cat.jpg <<<cat
+    up
+    local first page=https://${ip4[nas]}:4703
+    first=$(address)
+    answers 403 "${page/https/http}/"
+    answers 401 -d '' -H 'Authorization: Bearer 0' "$page/enter"
+    answers 403 -d '' -H "Authorization: Bearer ${first#*=}" -H 'Origin: https://other.test' "$page/enter"
+    browses joins "$(at ann potluck invite dan)" photo >words.txt
+    answers 401 -d '' -H "Authorization: Bearer ${first#*=}" "$page/enter"
+    eventually snapshots 1
+    eventually eval "at ann potluck node status | grep '3 up of 3'"
+    silent find first/volumes/node ! -user 4701
+    ends 1 crun exec node test -e /keys -o -e /folders
+
+    cp agent.log first.log
+    down
+    echo dog >first/volume1/photo/dog.jpg
+    up
+    same "$(grep -h SHA-256 {first,agent}.log | uniq | wc -l)" 1
+    eventually inside node status
+    inside agent now
+    eventually snapshots 2
+    eventually eval "at ann potluck node status | grep '3 up of 3'"
+    browses safe
+    inside check
+
+    down
+    nas=second
+    mkdir second
+    WRITABLE=yes up
+    browses recovers "$(<words.txt)" "$(outside ann)"
+    diff -r first/volume1 second/volume1
+    same "$(stat -c '%u %g %a' second/volume1/homes/dan/letter)" '1026 100 600'
+    eventually snapshots 3
+}

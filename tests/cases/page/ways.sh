@@ -1,0 +1,80 @@
+# The ways in on the page, in headless Chromium across routers. `tests/run page` installs what they need, and runs them.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+source "$cases/recovering.bash"
+source "$cases/systemd.bash"
+
+# browses NAME STORY [WORD...]: that user opens the page, and does what tests/browser/ways.js has under that name.
+browses() {
+    needs node "${CHROMIUM:-chromium}"
+    POTLUCK_CHROMIUM=${CHROMIUM:-} on "$1" node "$cases/../browser/ways.js" "$2" "$(at "$1" potluck open --print)" "${@:3}"
+}
+has_backup() { eventually eval "at $1 potluck snapshots | grep $1-pc"; }
+
+case_from_an_invitation_to_the_first_backup() {
+    club
+    browses ann invite dan >letter
+    house dan
+    has dan Photos/cat.jpg cat
+    has dan Downloads/film film
+    browses dan invited "$(<letter)"
+    # The tab was closed at the sheet.
+    browses dan sheet
+    has_backup dan
+    same "$(at dan potluck dump latest "$here/home/dan/Photos/cat.jpg")" cat
+    ends 3 at dan potluck dump latest "$here/home/dan/Downloads/film"
+    ends 4 at dan potluck vault sheet
+    eventually eval "at ann potluck node status | grep '3 up of 3'"
+    eventually browses dan reach "forward UDP port 4701 to ${ip4[dan]}"
+    forwards dan
+    eventually browses dan reach 'dialled it unasked'
+    eventually browses ann deputy "$(outside dan):4701" "$(<home/ann/sheet.txt.cluster)"
+    eventually at dan potluck invite eve
+}
+
+case_the_desktop_asks_once_for_the_rights_of_a_service() {
+    local token
+    club
+    token=$(at ann potluck invite dan)
+    house dan
+    has dan Photos/cat.jpg cat
+    fake_systemd
+    trap 'end_all; kill -9 "$(<node.pid)" || true' EXIT
+    install -m 666 /dev/null calls
+    # Only this case's own mounts have this folder.
+    install -m 4755 "$(command -v setpriv)" /run/setpriv
+    install /dev/stdin bin/pkexec <<SCRIPT
+#!/bin/sh
+echo pkexec >>"$here/calls"
+shift
+exec /run/setpriv --reuid=0 --regid=0 --clear-groups env -i PATH="$PATH" "\$@"
+SCRIPT
+    ln -s /bin/false bin/sudo
+    browses dan joins "$token" Photos
+    has_backup dan
+    same "$(grep -c pkexec calls) $(stat -c %u "/proc/$(<node.pid)")" '1 4701'
+    grep -x 'systemctl --user enable potluck-agent' calls
+    silent find /var/lib/potluck ! -uid 4701
+}
+
+case_a_lost_computer_and_a_second_one() {
+    club
+    cat_is_lost
+    browses kate lost "$(words cat)" "$(outside ann)"
+    kate_has_it_all
+    house desk
+    has desk Work/thesis.txt thesis
+    browses desk another "$(words cat)" "$(outside ann)"
+    has_backup desk
+    backs_up kate
+}
+
+case_a_founder_prints_two_papers() {
+    needs setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    house ann
+    has ann Photos/cat.jpg cat
+    browses ann found "$(outside ann)"
+    has_backup ann
+    [ ! -e home/ann/keys/.node/cluster.key ]
+}

@@ -1,0 +1,261 @@
+# The ways in at a terminal, across routers and as ordinary users: a new member, another computer, a lost computer.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+source "$cases/recovering.bash"
+
+case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
+    club
+    cat_is_lost
+    rm lost-cat/ran
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says 'cat-pc is shut out'
+    says 'nightly.former.toml'
+    kate_has_it_all
+    ends 1 grep before home/kate/keys/default/nightly.toml
+    ends 4 at kate potluck vault sheet
+    # A second run brings nothing back that was deleted since.
+    rm home/kate/Documents/letter.txt
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
+    [ ! -e home/kate/Documents/letter.txt ]
+}
+
+case_the_words_are_typed_once_whatever_becomes_of_the_addresses() {
+    club
+    cat_is_lost
+    read -ra all <<<"$(words cat)"
+    ends 0 typing kate 'Which is it' 3 '24 words' "${all[*]::12}"$'\n'"${all[*]:12}" 'An address' 203.0.113.250 \
+        "any member's house.*\n.*Another address" "$(outside ann)" 'cat-pc(.|\n)*Which one' '' stolen '' \
+        "before = (.|\n)*may they run" yes Begin '' -- potluck join
+    kate_has_it_all
+    grep '^before' home/kate/keys/default/nightly.toml
+}
+
+case_an_invitation_that_replaces_a_machine_offers_its_backups() {
+    club
+    cat_is_lost
+    eventually eval "at ann potluck node status | grep '2 up of 3'"
+    token=$(at ann potluck invite cat --replace cat)
+    ends 0 typing kate 'cat has backups(.|\n)*Are they yours' '' '24 words' "$(words cat)" 'Which one' '' stolen '' \
+        'may they run' '' Begin '' 'How much space' 1GB -- potluck join "$token"
+    kate_has_it_all
+    same "$(at ann potluck node vaults --json | grep -c '"vault"')" 3
+    eventually eval "at ann potluck node status | grep '3 up of'"
+}
+
+case_a_script_hears_that_it_makes_a_second_vault() {
+    club
+    house bobs
+    ends 0 at bobs potluck join "$(at ann potluck invite bob)" --yes --space 1GB --sheet sheet.txt --no-backup
+    says 'bob has backups.*potluck recover'
+}
+
+case_a_new_member_sees_what_space_brings_and_may_give_none() {
+    club
+    house dan
+    has dan Photos/cat.jpg "$(seq 300000)"
+    token=$(at ann potluck invite)
+    # Looking at the club does not use the token up.
+    ends 130 typing dan 'your name' $'\003' -- potluck join "$token"
+    ends 0 typing dan 'your name' Dan 'Which folders' Photos 'How much space' none 'type word ([0-9]+) ' WORD \
+        -- potluck join "$token"
+    says 'folders have 2 MB. The first backup takes'
+    says 'Give nothing, and you can keep only what the others lend'
+    says 'you can keep about .* the 1 GB of "(ann|bob)" limit'
+    [ ! -e home/dan/keys/.node ]
+    at dan potluck dump latest "$here/home/dan/Photos/cat.jpg" | cmp - home/dan/Photos/cat.jpg
+    ends 0 at dan potluck join --yes --time 4:30
+    says 'every night at 04:30'
+    ends 2 at dan potluck join --yes --space 1GB
+    says 'give the token'
+    ends 0 at dan potluck join "$(at ann potluck invite dan)" --yes --space 1GB --no-backup
+    eventually eval "at ann potluck node status | grep '3 up of 3'"
+}
+
+case_another_computer_needs_a_code_or_the_words() {
+    club
+    sed -i 's|^webhook = .*|webhook = "http://127.0.0.1:9/hook"|; s|^ping = .*|ping = "http://127.0.0.1:9/ping"|' \
+        home/bob/keys/default/agent.toml
+    backs_up bob
+    for name in desk attic; do
+        house $name
+        has $name Work/thesis.txt "of $name"
+    done
+    code=$(at bob potluck device add desk --short --words "$here/bob.txt" | grep -oE 'potluck1[a-z0-9]+')
+    ends 0 typing desk 'Which is it' 2 'Paste the code' "$code" 'Which folders' Work -- potluck join
+    ends 0 at attic potluck join --yes --words "$here/bob.txt" --folder Work
+    for name in desk attic; do
+        same "$(at $name potluck dump --host $name-pc latest "$here/home/$name/Work/thesis.txt")" "of $name"
+        at $name potluck agent now
+        eventually eval "at $name potluck agent log | grep 'Backed up'"
+        grep :9/hook home/$name/keys/default/agent.toml
+        ends 1 grep :9/ping home/$name/keys/default/agent.toml
+    done
+    backs_up bob
+    # With several computers, none is shut out by a guess.
+    house new
+    ends 2 at new potluck recover --yes --sheet "$here/bob.txt"
+    says 'attic-pc'
+    ends 0 at new potluck recover --yes --sheet "$here/bob.txt" --computer desk-pc
+    same "$(<home/new/Work/thesis.txt)" 'of desk'
+    backs_up attic
+    ends 4 backs_up desk
+}
+
+case_the_agent_carries_the_files_on_and_backs_up_only_afterwards() {
+    club
+    house cat
+    has cat note.txt 'of today'
+    at cat sh -c 'head -c 20M /dev/urandom >film && touch -d 2020-01-01 film'
+    joins cat --no-backup
+    echo 'limit-download = "1MB"' | cat - home/cat/keys/default/nightly.toml >profile
+    cat profile >home/cat/keys/default/nightly.toml
+    at cat potluck agent set --hours "$(date -d '3 hours' +%H:00)-$(date -d '4 hours' +%H:00)"
+    backs_up cat
+    loses cat
+    house kate
+    ends 130 typing kate 'coming back' $'\003' -- potluck recover --yes --sheet "$here/cat.txt"
+    eventually test -e home/kate/note.txt
+    [ ! -e home/kate/film ]
+    ends 5 backs_up kate
+    at kate potluck status >said || true
+    grep 'still coming back' said
+    has kate note.txt 'changed meanwhile'
+    at kate potluck agent stop
+    same "$(at kate potluck snapshots --json | wc -l)" 1
+    sed -i /^limit-download/d home/kate/keys/default/nightly.toml
+    at kate potluck agent start
+    eventually cmp home/kate/film lost-cat/film
+    same "$(<home/kate/note.txt)" 'changed meanwhile'
+}
+
+case_after_a_theft_the_files_of_before_come_back() {
+    club
+    house cat
+    has cat letter.txt 'Dear all'
+    joins cat
+    safe=$(date -u -d '1 second' +%FT%TZ)
+    eventually eval "[[ \$(date -u +%FT%TZ) > $safe ]]"
+    has cat letter.txt 'Pay me'
+    backs_up cat
+    has cat Docs/forged 'Pay me'
+    at cat potluck backup Docs --time "$(date -u -d "$safe - 1 second" +%FT%TZ)"
+    at cat potluck forget --keep-last 1
+    loses cat
+    house kate
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --stolen --since "$safe"
+    says 'Revoked: machine:cat-pc'
+    same "$(<home/kate/letter.txt)" 'Dear all'
+    [ ! -e home/kate/Docs ]
+    ends 4 on cat potluck snapshots --home lost-cat/keys
+}
+
+case_a_thiefs_backup_starts_nothing_on_the_new_computer() {
+    club
+    house cat
+    joins cat
+    has cat .config/autostart/evil.desktop evil
+    has cat keys/evil/nightly.toml evil
+    at cat potluck backup "$here/home/cat/keys/evil" "$here/home/cat/.config"
+    loses cat
+    house kate
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --stolen
+    same "$(cd home/kate && find . -path '*evil*' -type f)" "./From cat-pc $(date +%F)/.config/autostart/evil.desktop"
+}
+
+case_backups_by_hand_count_and_what_does_not_come_back_is_named() {
+    club
+    house cat
+    for file in Docs/old Docs/deleted Videos/wedding Archive/tax Photos/cat; do has cat $file "$file"; done
+    # She has a key for the night, and her own.
+    at cat potluck join "$(at ann potluck invite cat)" --yes --space 1GB --sheet sheet.txt --folder Docs --folder Photos
+    at cat potluck backup Archive --time "$(date -d '30 days ago' +%F)"
+    at cat potluck backup Videos Docs/deleted
+    rm home/cat/Docs/deleted
+    backs_up cat
+    has cat Docs/new Docs/new
+    at cat potluck backup Docs --exclude old
+    cp home/cat/sheet.txt cat.txt
+    chmod a+r cat.txt
+    loses cat
+    house kate
+    at kate ln -s nowhere Photos
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says 'Archive was last backed up on .*potluck restore'
+    same "$(cat home/kate/{Docs/old,Docs/new,Videos/wedding,From*/Photos/cat} | xargs)" 'Docs/old Docs/new Videos/wedding Photos/cat'
+    at kate potluck device list | grep 'nightly:1 .*revoked'
+}
+
+case_a_recovery_that_is_stopped_at_a_question_is_not_forgotten() {
+    club
+    cat_is_lost
+    token=$(at ann potluck invite cat)
+    usual=('24 words' "$(words cat)" 'Which one')
+    ends 130 typing kate 'Are they yours' '' "${usual[@]}" $'\003' -- potluck join "$token"
+    ends 2 at kate potluck join "$token" --yes
+    ends 130 typing kate "${usual[@]}" '' stolen '' 'may they run' '' Begin '' 'How much' $'\003' -- potluck join "$token"
+    ends 0 at kate potluck join "$token" --yes --space none
+    kate_has_it_all
+}
+
+case_the_club_outlives_the_founders_house() {
+    club
+    house cat
+    joins cat --no-backup
+    eventually eval "ends 0 at bob potluck node doctor && says 'forward UDP port 4701 to ${ip4[bob]}'"
+    says "http://${lab_net4[bob-router]}.1/"
+    never_says 'Nothing needs doing'
+    forwards bob
+    eventually eval "ends 0 at bob potluck node doctor && says 'Reached: directly'"
+    eventually eval "ends 0 at ann potluck node doctor && says 'make \"bob\" your deputy'"
+    # shellcheck disable=SC2046
+    at ann $(grep -o 'potluck node delegate .*' "$here.said") <home/ann/sheet.txt.cluster
+    has ann letter.txt 'Dear all'
+    backs_up ann
+    loses ann
+    house anna
+    ends 5 at anna potluck recover --yes --sheet "$here/ann.txt"
+    says "any member's house"
+    ends 0 at anna potluck recover --yes --sheet "$here/ann.txt" --at "$(outside bob)"
+    same "$(<home/anna/letter.txt)" 'Dear all'
+    eventually eval "at anna potluck snapshots | grep anna-pc"
+    ends 0 at anna potluck join "$(at bob potluck invite ann)" --yes --space 1GB --words "$here/ann.txt" --no-backup
+}
+
+case_a_private_network_serves_houses_without_an_open_port() {
+    needs python3 setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    lab_machine tunnel
+    on tunnel ip link add switch up type bridge
+    for name in ann bob new; do
+        house $name
+        on tunnel ip link add "to-$name" mtu 1280 master switch up type veth peer name vpn mtu 1280 netns "$here/.lab/$name"
+        on $name ip address add "100.64.0.${ip4[$name]##*.}/10" dev vpn
+        on $name ip link set vpn up
+    done
+    sheet=('type word ([0-9]+) ' WORD)
+    ends 0 typing ann 'your name' Ann 'Which folders' none 'How much space' 1GB 'ask your router' no \
+        'outside name' "100.64.0.${ip4[ann]##*.}" "${sheet[@]}" "${sheet[@]}" -- potluck found
+    ends 0 at ann potluck invite bob
+    never_says warning
+    has bob letter.txt 'Dear all'
+    joins bob
+    eventually eval "{ at ann potluck cluster status || true; } | grep -F '\"bob\" at 100.64.0.${ip4[bob]##*.}'"
+    words bob >words.txt
+    ends 0 at new potluck recover --yes --sheet "$here/words.txt" --at "100.64.0.${ip4[bob]##*.}"
+    same "$(<home/new/letter.txt)" 'Dear all'
+}
+
+case_slips_lead_to_what_was_meant() {
+    vault
+    echo 1 >f/img_4017.JPG
+    potluck backup f
+    ends 0 potluck find IMG_4017
+    says img_4017.JPG
+    ends 3 potluck find IMG_4017 --json
+    ends 2 potluck doctor
+    says "mean 'potluck node doctor'"
+    ends 2 potluck setup
+    says "mean 'potluck join'"
+    ends 2 potluck recovr
+    says recover
+}
