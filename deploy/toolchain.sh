@@ -3,7 +3,7 @@
 #
 # The C compilers come with the headers and libraries of an old glibc, so the program needs nothing newer.
 
-GLIBC=2.28
+GLIBC=2.17
 RUST=1.94.0
 TOOLS=$PWD/target/package-tools
 
