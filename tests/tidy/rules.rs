@@ -289,7 +289,9 @@ const RULES: [Rule; 21] = [
     }),
     everywhere("no path of one machine", |text| {
         let machines = [concat!("/ro", "ot/"), concat!("/ho", "me/"), concat!("/wo", "rk/"), concat!("/Us", "ers/")];
-        machines.iter().any(|path| text.all.contains(path))
+        // After a name, as in `$here` or `target`, it is the middle of another path.
+        let is_whole = |at: usize| !text.all[..at].ends_with(char::is_alphanumeric);
+        machines.iter().any(|path| text.all.match_indices(path).any(|(at, _)| is_whole(at)))
     }),
 ];
 

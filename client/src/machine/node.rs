@@ -192,7 +192,8 @@ impl<'a> OwnNode<'a> {
         Ok(labels.into_iter().map(|(node, label)| (node.short(), label)).collect())
     }
 
-    /// Makes a member the founder's `deputy` by the cluster's `key`, if one is named, and tests how the node is reached. Returns JSON.
+    /// Makes a member the founder's `deputy` by the cluster's `key`, if one is named, and tests how the node is
+    /// reached. Returns JSON.
     pub(crate) fn examine(&self, deputy: Option<&str>, key: &str) -> Result<String, MachineError> {
         self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
         deputy.map(|deputy| self.run("delegate", &["--".into(), deputy.into()], key)).transpose()?;

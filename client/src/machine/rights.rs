@@ -1,6 +1,6 @@
 //! Gets an administrator's rights from the desktop, for a set-up that has no terminal for sudo's question.
 //!
-//! The desktop asks once: one process of this program stays as root, and runs the node's commands until its caller ends.
+//! The desktop asks once: a process of this program stays root, and runs the node's commands until its caller ends.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;

@@ -21,7 +21,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::text::{bare, same_name};
 
-pub(crate) use self::door::second_door;
+pub(crate) use self::door::{in_the_house, second_door};
 use self::folders::Belongings;
 pub(crate) use self::guide::{Answer, Choice, Guide, Listed, Outlook, Plan, Question};
 use self::guide::{Asker, refuse};

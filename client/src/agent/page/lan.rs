@@ -60,11 +60,7 @@ impl Lan {
     pub(super) fn announce(&self) {
         let place = self.listens;
         #[cfg(feature = "embedded")]
-        let place = {
-            use potluck_node::network::route::{Family, own_address};
-            let own = own_address(Family::V4).filter(|_| place.ip().is_unspecified());
-            SocketAddr::new(own.unwrap_or(place.ip()), place.port())
-        };
+        let place = crate::machine::ways::in_the_house(place);
         let (code, fingerprint) = (self.code.lock(), &self.fingerprint);
         // The log's filter must not hide the only way in.
         let text = format!(

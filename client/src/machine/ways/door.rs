@@ -21,6 +21,12 @@ fn is_behind_router() -> bool {
     own_address(Family::V4).is_some_and(|ip| !is_global(ip))
 }
 
+/// Where other computers of the house reach a program that `listens` here.
+pub(crate) fn in_the_house(listens: SocketAddr) -> SocketAddr {
+    let own = own_address(Family::V4).filter(|_| listens.ip().is_unspecified());
+    SocketAddr::new(own.unwrap_or(listens.ip()), listens.port())
+}
+
 /// Whether friends in other houses can use this address, at least those in the same private network.
 fn leads_in(place: &Address) -> bool {
     !place.is_inner() || matches!(place, Address::Numeric(at) if is_in_private_network(at.ip()))

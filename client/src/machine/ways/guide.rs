@@ -53,7 +53,8 @@ pub(crate) enum Question<'a> {
     Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool },
     /// Whether to begin (`yes`), and whether the profile's `commands` may run. Or another home folder as `text`.
     Recovery(&'a Plan),
-    /// The person's name as `text`, and the `folders` without the `skipped` ones. Each is asked for if it has a default here.
+    /// The person's name as `text`, and the `folders` without the `skipped` ones. Each is asked for if it has a
+    /// default here.
     Folders { name: Option<&'a str>, folders: Option<&'a [PathBuf]> },
     /// Whether to keep what this link leads to: `yes`.
     Link { link: &'a str, target: &'a str },

@@ -115,7 +115,8 @@ fn targets(Settings { notify, .. }: &Settings) -> String {
 }
 
 impl Inheritance {
-    /// If a thief may have written them, the rules for thinning are the usual ones, and the whole profile needs consent.
+    /// If a thief may have written them, the rules for thinning are the usual ones, and the whole profile needs
+    /// consent.
     pub(super) fn of(lost: &LostComputer, places: &Places) -> Self {
         let folders = lost.main().snapshot.paths.iter().map(|path| places.of(path)).collect();
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn only_what_chooses_files_and_speeds_comes_without_a_question() {
-        let places = r#"{"old_home": "/C/Users/ann", "home": "/home/anna", "aside": "/home/anna/From pc", "staying": [],
+        let places = r#"{"old_home": "/C/Users/ann", "home": "/all/anna", "aside": "/all/anna/From pc", "staying": [],
             "in_use": [], "is_doubted": false}"#;
         let profile = r#"
             home = 'x'
@@ -258,7 +259,7 @@ mod tests {
             keep-last = 1
         "#;
         let (plain, rest) = split(profile.parse().unwrap(), &serde_json::from_str(places).unwrap());
-        let filters = "exclude = ['*.tmp', '/home/anna/*/cache/']\nexclude-path = ['/home/anna/Films']";
+        let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
         assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
         let commands =
             "before = 'evil'\npassphrase-command = 'evil'\nbackup.stdin-command = 'evil'\nforget.keep-last = 1";
