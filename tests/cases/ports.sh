@@ -231,3 +231,11 @@ case_beacons_bring_together_two_that_both_have_new_addresses() {
     eventually sees_on attic 2
     eventually sees_on cellar 2
 }
+
+case_a_node_is_made_in_a_container_that_hides_its_process_group() {
+    lab
+    host box internet
+    on box unshare --pid --fork potluck node init --data box --capacity 1GB
+    ends 1 on box unshare --pid --fork potluck node init --data box --capacity 1GB
+    says already
+}

@@ -60,7 +60,8 @@ pub fn host_name() -> OsString {
 /// Whether this process is the foreground job of the terminal on its standard input.
 #[must_use]
 pub fn is_foreground() -> bool {
-    rustix::termios::tcgetpgrp(io::stdin()) == Ok(rustix::process::getpgrp())
+    // Ask the terminal first: `getpgrp` aborts if the group's leader is outside a container, and `tcgetpgrp` fails.
+    rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp())
 }
 
 /// Options with which a new file is open to its owner only.
