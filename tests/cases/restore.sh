@@ -245,6 +245,29 @@ case_the_latest_snapshot_is_not_taken_for_all() {
     never_says warning
 }
 
+case_a_folder_with_another_name_is_filled() {
+    vault
+    mkdir -p ann/{Documents,Photos} anna
+    echo letter >ann/Documents/letter && echo cat >ann/Photos/cat
+    chmod 700 ann
+    potluck backup -q ann
+    ends 0 potluck restore --target beside
+    never_says 'This computer has no'
+    potluck backup -q ann/Documents ann/Photos
+    mv ann lost
+    ends 0 potluck restore --target beside
+    says 'potluck restore .* --flat --target FOLDER'
+    for id in $(potluck snapshots --json | grep -oP '"id":"\K\w+'); do
+        rm -rf anna/*
+        potluck restore "$id" --flat --target anna
+        same "$(cat anna/{Documents/letter,Photos/cat} | xargs) $(stat -c %a anna)" 'letter cat 755'
+    done
+    same "$(ls anna | xargs)" 'Documents Photos'
+    potluck backup -q lost/Photos/cat
+    ends 2 potluck restore --flat --target anna
+    says 'give --flat a PATH'
+}
+
 case_one_file_of_a_day_comes_back_without_its_folders() {
     vault
     for day in 1 3 5; do

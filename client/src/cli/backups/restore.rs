@@ -21,10 +21,11 @@ use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
 use crate::human::{self, short};
 use crate::os::names;
 use crate::session::home::expanded;
-use crate::session::{ListedSnapshot, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, last_quiet_version, pick};
 use crate::tasks::{TaskError, Unobserved};
+use crate::vault::entry::Entry;
 use crate::vault::gaps::{Gap, GapKind};
 
 /// Most snapshots that are searched for a path that the chosen one lacks.
@@ -55,8 +56,9 @@ pub(crate) struct RestoreSnapshot {
     /// Exclude paths that match a pattern; may be repeated
     #[arg(long, short, value_name = "PATTERN", conflicts_with = "include")]
     exclude: Vec<String>,
-    /// Put each PATH straight into the target, without the folders above it
-    #[arg(long, requires = "paths", conflicts_with_all = ["include", "exclude"])]
+    /// Put each PATH straight into the target, without the folders above it; without a PATH, the backed-up folder's
+    /// contents
+    #[arg(long, conflicts_with_all = ["include", "exclude"])]
     flat: bool,
     /// Keep existing files, even if they differ
     #[arg(long)]
@@ -109,9 +111,9 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let all = candidates(context, (&session, &state), &mut args).await?;
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
-    let root = [OsString::new()];
-    let paths = if args.paths.is_empty() { &root[..] } else { &args.paths };
-    let mut found = Vec::new();
+    let (root, top) = ([OsString::new()], top_of(&kept.snapshot.paths));
+    let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
+    let mut found = if paths.is_empty() { contents(&reader, &top).await? } else { Vec::new() };
     for path in paths {
         found.push(match find_of_machine(&reader, path).await {
             Err(SessionError::NotFound(_)) => return Err(not_in((&session, &state), (&all, kept), path).await),
@@ -190,9 +192,47 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
                 format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
             }
         })?;
+        if args.paths.is_empty() && !is_shortened && !args.dry_run {
+            tell_of_other_folder(context, kept, &top)?;
+        }
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))
+}
+
+/// The deepest path that holds, or is, each of a snapshot's `paths`.
+fn top_of(paths: &[Bytes]) -> Vec<u8> {
+    let mut all = paths.iter().map(|path| Vec::from_iter(path.split(|&byte| byte == b'/')));
+    let mut top = all.next().unwrap_or_default();
+    all.for_each(|other| top.truncate(top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count()));
+    top.join(&b'/')
+}
+
+/// What is directly in the folder at `path`.
+async fn contents(reader: &Reader, path: &[u8]) -> anyhow::Result<Vec<(Bytes, Entry)>> {
+    let (mut listing, mut found) = (reader.list(path)?, Vec::new());
+    while let Some(listed) = listing.next().await? {
+        found.push((listed.key, listed.entry.unwrap_or_else(Entry::dir)));
+    }
+    anyhow::ensure!(
+        !found.is_empty(),
+        Usage("this backup is not of a folder with contents: give --flat a PATH".into())
+    );
+    Ok(found)
+}
+
+/// Says how to fill another folder, if this computer lacks the backed-up one, as under another user name.
+fn tell_of_other_folder(context: &Context<'_>, kept: &ListedSnapshot, top: &[u8]) -> anyhow::Result<()> {
+    let key = crate::vault::path::dir(top)?;
+    if !key.is_empty() && !names::local(&key).is_some_and(|place| place.exists()) {
+        context.screen.remark(format!(
+            "This computer has no {}. To put what was in it straight into a folder, such as your new home: \
+             potluck restore {} --flat --target FOLDER",
+            human::name(top),
+            short(&kept.id)
+        ))?;
+    }
+    Ok(())
 }
 
 /// The error for a path that the chosen snapshot lacks. It names the newest of the last snapshots that has the path.
