@@ -281,6 +281,6 @@ case_one_file_of_a_day_comes_back_without_its_folders() {
     ends 3 potluck restore 2019-12-31 --target none
     says 'the oldest is of 2020-03-01'
     ends 2 potluck restore 2020-13-01 --target none
-    ends 3 potluck find A
+    ends 3 potluck find '*/A'
     says 'with -i'
 }

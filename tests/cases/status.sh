@@ -55,7 +55,7 @@ case_status_shows_backups_and_room_without_parity() {
     potluck backup f -q --host kitchen --time 2021-01-01
     id=$(potluck vault status | awk '$1 == "id" { print $2 }')
     potluck node quota --data node1 "$id" 101MiB
-    eventually eval 'potluck status | grep "5[23].* MB by this vault"'
+    eventually eval 'potluck status | grep "5[23].* MB, by this vault"'
     ends 0 potluck status
     says 'last backup .* ago \(2021-01-01.* by "kitchen"'
     says 'ago \(2020-01-01.* by "nas"'
