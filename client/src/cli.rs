@@ -37,6 +37,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
 use self::context::Context;
@@ -454,7 +455,12 @@ async fn unless_interrupted<'a>(
     let work: LocalBoxFuture<'a, _> = Box::pin(work);
     let signal = async {
         if Hosted::current().is_none() {
-            tokio::spawn(end_at_a_prompt(remains.into()));
+            // It listens from now on, and not only when its task first runs.
+            let mut interrupted = os::interrupted().boxed();
+            if (&mut interrupted).now_or_never().is_some() {
+                return;
+            }
+            tokio::spawn(end_at_a_prompt(interrupted, remains.into()));
         }
         signalled().await;
     };
@@ -468,12 +474,14 @@ async fn unless_interrupted<'a>(
     }
 }
 
-async fn end_at_a_prompt(remains: String) {
-    os::interrupted().await;
-    if terminal::prompt::is_waiting() {
-        process::err(format!("\npotluck: interrupted. {remains}").trim_end());
-        std::process::exit(ExitCode::Interrupted.number().into());
+async fn end_at_a_prompt(interrupted: impl Future, remains: String) {
+    interrupted.await;
+    // The command may be on its way to a question. Otherwise it ends by itself, and this task with it.
+    while !terminal::prompt::is_waiting() {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
+    process::err(format!("\npotluck: interrupted. {remains}").trim_end());
+    std::process::exit(ExitCode::Interrupted.number().into());
 }
 
 /// Returns at Ctrl-C or SIGTERM.
