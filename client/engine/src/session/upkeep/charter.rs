@@ -59,6 +59,12 @@ impl VaultFolder {
         Ok(self.wordless_cert()?.is_some_and(|cert| cert.rights().contains(Rights::WRITE)))
     }
 
+    /// Whether this device may prune, and needs no passphrase for that.
+    pub(crate) fn prunes_unasked(&self) -> Result<bool, SessionError> {
+        let may = self.wordless_cert()?.is_none_or(|cert| cert.rights().contains(Rights::SWEEP));
+        Ok(may && self.needs_passphrase()? == Some(false))
+    }
+
     /// The device's certificate, if its key file has neither a passphrase nor the vault's secret.
     fn wordless_cert(&self) -> Result<Option<DeviceCert>, SessionError> {
         let is_bare = self.is_set_up() && self.needs_passphrase()? == Some(false);

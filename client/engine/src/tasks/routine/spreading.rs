@@ -11,7 +11,7 @@ use crate::session::{Home, SessionError, VaultFolder};
 /// The vault that is to be recoded and pruned after a run of this profile, if any.
 pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
     let Some((home, vault)) = nightly_vault(profile) else { return Ok(None) };
-    Ok((lags(&vault)? && vault.needs_passphrase()? == Some(false)).then_some((home, vault)))
+    Ok((lags(&vault)? && vault.prunes_unasked()?).then_some((home, vault)))
 }
 
 /// Whether a vault has data without any spare copy, which this machine could spread if there were more nodes.
@@ -19,7 +19,7 @@ pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionE
 pub fn awaits_friends(vault: &VaultFolder) -> bool {
     vault.weakest_coded(2).is_some_and(|coded| coded.m() == 0)
         && vault.profile().is_ok_and(|profile| profile.scheme.is_none_or(|chosen| chosen.m() > 0))
-        && vault.needs_passphrase().is_ok_and(|needs| needs == Some(false))
+        && vault.prunes_unasked().is_ok_and(|prunes| prunes)
 }
 
 /// The vault whose nightly profile this is.
