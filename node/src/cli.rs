@@ -270,7 +270,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
         NodeCommand::Watch(args) => watch::run(args).await,
         NodeCommand::Shares(args) => shares::run(args).await,
-        NodeCommand::RestoreKey(args) => key::restore(&args.own.data),
+        NodeCommand::RestoreKey(args) => key::restore(&args.own.data).await,
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {
             tokio::task::spawn_blocking(move || store::stats(&args)).await?

@@ -145,11 +145,16 @@ pub fn is_key_locked(folder: &Path) -> bool {
 
 /// Removes the cluster's key from the folder. A running node stops using it for calls at once.
 pub(crate) fn lock_cluster_key(folder: &Path) -> Result<(), IdentityError> {
-    let (path, mark) = (folder.join(CLUSTER_KEY), folder.join(KEY_LOCKED));
-    write(&mark, b"")?;
+    let path = folder.join(CLUSTER_KEY);
+    mark_key_locked(folder)?;
     fs::remove_file(&path).map_err(|source| IdentityError::Io { path, source })?;
     // This syncs the folder.
-    write(&mark, b"")
+    mark_key_locked(folder)
+}
+
+/// Notes that the node's operator has the words of the cluster's key.
+pub(crate) fn mark_key_locked(folder: &Path) -> Result<(), IdentityError> {
+    write(&folder.join(KEY_LOCKED), b"")
 }
 
 /// Reads the cluster's key without locking.

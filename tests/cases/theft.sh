@@ -433,6 +433,10 @@ case_nights_from_before_a_theft_stay_the_latest_and_a_second_run_agrees() {
 case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
     needs python3
     three --lock
+    local data=$here/bob/keys/.node
+    # Each machine takes 49 bytes in that file. Those that Bob finds at his first look get no date.
+    has_noted() { [ "$(stat -c %s "$data/arrivals")" -ge $((2 + $1 * 49)) ]; }
+    eventually has_noted 2
     enters eve 4814 join "$(as ann potluck invite eve)"
     is_told() { grep 'new machines.*eve .*admitted by ann' <(as cat potluck status); }
     eventually is_told
@@ -440,13 +444,10 @@ case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
     is_vetted() { grep -P '"name":"bob"[^}]*"vetted":true' <(as cat potluck status --json); }
     eventually is_vetted
 
-    local data=$here/bob/keys/.node
-    # Each machine takes 49 bytes in that file.
-    has_noted_eve() { [ "$(stat -c %s "$data/arrivals")" = $((2 + 4 * 49)) ]; }
-    eventually has_noted_eve
+    eventually has_noted 4
     kill "$(<bob/keys/.node.pid)"
-    restores_key() { potluck node restore-key --data "$data" <ann.txt.cluster; }
-    eventually restores_key
+    eventually flock --nonblock "$data/lock" true
+    potluck node restore-key --data "$data" <ann.txt.cluster
     potluck node run --data "$data" >bob.log 2>&1 &
     is_back() { [[ $(potluck node status --data "$data") == *"4 up of"* ]]; }
     eventually is_back

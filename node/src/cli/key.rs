@@ -1,17 +1,18 @@
 //! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them. After
 //! `lock-key`, each command that needs the key reads them too.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
-use potluck_proto::text::{Text, phrase};
+use potluck_proto::text::Text;
+use potluck_proto::text::phrase::{self, PhraseError};
 use potluck_proto::wire::admin;
 
 use super::{DONE, INPUT_LIMIT, Operator};
-use crate::identity;
+use crate::identity::{self, IdentityError};
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
@@ -30,16 +31,26 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
 
 fn read() -> anyhow::Result<[u8; 32]> {
     let input = io::stdin();
-    if input.is_terminal() {
-        eprintln!("Type or paste the 24 words of the cluster's key, then press Ctrl-D on a line of its own:");
+    if !input.is_terminal() {
+        return seed(&Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy());
     }
-    let text = Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy();
-    seed(&text)
+    eprintln!("Type the 24 words of the cluster's key, on one line or on several:");
+    let (mut lines, mut text) = (input.lock().take(INPUT_LIMIT), Vec::new());
+    let is_short = |text: &[u8]| {
+        let read = phrase::read(&String::from_utf8_lossy(text));
+        matches!(read, Err(PhraseError::Count { count: ..24, .. } | PhraseError::Missing(_)))
+    };
+    while is_short(&text) && lines.read_until(b'\n', &mut text).context("the words cannot be read")? > 0 {}
+    seed(&String::from_utf8_lossy(&text))
 }
 
 /// Reads the words of this cluster's key from standard input.
 pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
     let seed = read().context("this needs the 24 words of the cluster's key on standard input. Nothing was changed")?;
+    check(cluster, seed)
+}
+
+fn check(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u8; 32]> {
     let is_right = cluster == SecretKey::from_seed(&seed).public().into();
     anyhow::ensure!(is_right, "these are the words of a vault, or of another cluster. Nothing was changed");
     Ok(seed)
@@ -78,9 +89,25 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
+/// Makes a running node the founder's successor, as if it had been given the key and locked.
+async fn succeed(folder: &Path, seed: [u8; 32]) -> anyhow::Result<u8> {
+    let operator = Operator::connect(folder)?;
+    let seed = check(operator.cluster, seed)?;
+    operator.lent.get_or_init(|| seed);
+    operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
+    operator.close().await;
+    identity::mark_key_locked(folder)?;
+    say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
+    Ok(DONE)
+}
+
 /// Reads the words and gives the node the key.
-pub(super) fn restore(folder: &Path) -> anyhow::Result<u8> {
-    let cert = identity::restore_cluster_key(folder, &read()?)?;
+pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
+    let seed = read()?;
+    let cert = match identity::restore_cluster_key(folder, &seed) {
+        Err(IdentityError::Locked(_)) if !identity::governs(folder) => return succeed(folder, seed).await,
+        restored => restored?,
+    };
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
     say!("Whoever takes this machine has that key too, until you start the node and run 'potluck node lock-key'.");
     Ok(DONE)

@@ -65,7 +65,8 @@ impl Which {
         self.0.parse().ok()
     }
 
-    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
+    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last. If there is
+    /// none, it is the only node of the member with this name.
     pub(super) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
         let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
         let named: Vec<NodeId> = table.electors().filter(is_named).collect();
@@ -73,7 +74,10 @@ impl Which {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
             by_name || (self.0.len() >= LEAST && node.to_string().starts_with(&self.0))
         };
-        let mut found = table.records().filter(|record| is_meant(record.node()));
+        let is_member = !table.records().any(|record| is_meant(record.node()));
+        let mut found = table
+            .records()
+            .filter(|record| if is_member { zone::same(record.cert.zone(), &self.0) } else { is_meant(record.node()) });
         let Some(first) = found.next() else { return Err(WhichError::Unknown(self.clone())) };
         let others: Vec<_> = found.collect();
         if others.is_empty() {

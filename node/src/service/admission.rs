@@ -61,7 +61,8 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
         (None, None) => {
             let message = format!(
                 "node {0} has no right to invite: the node that founded the cluster has, and gives it with \
-                 'potluck node delegate {0}'",
+                 'potluck node delegate {0}'. If that machine is gone, run 'potluck node restore-key' here, with the \
+                 24 words of the cluster's key",
                 node.short()
             );
             Err(wire::Error::new(Code::Forbidden, message))
