@@ -121,7 +121,7 @@ test("folders are ticked, and the settings are saved", async () => {
 
 test("a device is added and revoked with the words", async () => {
   const numbered = [...read("sheet").toString().matchAll(/(\d+)\. ([a-z]+)/g)].sort((left, right) => left[1] - right[1]);
-  const typeWords = () => page.getByLabel("The 24 words").fill(numbered.map((found) => found[2]).join(" "));
+  const typeWords = () => page.getByLabel("The 24 words of your recovery").fill(numbered.map((found) => found[2]).join(" "));
   await page.getByLabel("Name of a new device").fill("nas");
   await press(button("Add a device"));
   await says(page, "devices-said", "needs the 24 words");
