@@ -206,8 +206,11 @@ case_the_club_outlives_the_founders_house() {
     forwards bob
     eventually eval "ends 0 at bob potluck node doctor && says 'Reached: directly'"
     eventually eval "ends 0 at ann potluck node doctor && says 'make \"bob\" your deputy'"
-    # shellcheck disable=SC2046
-    at ann $(grep -o 'potluck node delegate .*' "$here.said") <home/ann/sheet.txt.cluster
+    says 'potluck node delegate [0-9a-f]{8}'
+    at ann potluck status >said || true
+    grep 'deputy  *none, so only "ann"' said
+    cp home/ann/sheet.txt.cluster key.txt
+    at ann potluck node delegate bob <key.txt
     has ann letter.txt 'Dear all'
     backs_up ann
     loses ann
@@ -218,6 +221,27 @@ case_the_club_outlives_the_founders_house() {
     same "$(<home/anna/letter.txt)" 'Dear all'
     eventually eval "at anna potluck snapshots | grep anna-pc"
     ends 0 at anna potluck join "$(at bob potluck invite ann)" --yes --space 1GB --words "$here/ann.txt" --no-backup
+    ends 1 at anna potluck invite dan
+    says 'potluck node restore-key'
+    ends 1 at anna potluck node restore-key <ann.txt
+    # The prompt ends at the 24th word.
+    typing anna 'Type the 24 words' "$(grep -oE '\b[0-9]+ [a-z]+' key.txt | grep -v '24 words' | cut -d' ' -f2 | xargs)" -- potluck node restore-key
+    at anna potluck invite dan
+    [ ! -e home/anna/keys/.node/cluster.key ]
+    at anna potluck node delegate --revoke bob <key.txt
+}
+
+case_a_computer_that_may_not_prune_does_not_try_to_spread_old_backups() {
+    club
+    has bob letter.txt 'Dear all'
+    backs_up bob
+    house desk
+    has desk thesis.txt 'Chapter 1'
+    at desk potluck join "$(at bob potluck device add desk --short --words "$here/bob.txt" | grep -oE 'potluck1[a-z0-9]+')" --yes
+    for name in cat dan eve; do house $name && joins $name --no-backup; done
+    ends 0 backs_up desk
+    ends 0 backs_up desk
+    never_says recode
 }
 
 case_a_private_network_serves_houses_without_an_open_port() {

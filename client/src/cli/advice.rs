@@ -92,7 +92,9 @@ fn after_machine(error: &MachineError) -> String {
         }
         MachineError::NoVaultYet => ": give the token again, or a new one",
         MachineError::OtherNode(_) => ": run 'potluck leave' before you make another",
-        MachineError::NoNode => ": 'potluck found' starts a cluster, and 'potluck join TOKEN' enters a friend's",
+        MachineError::NoNode => {
+            ": 'potluck join TOKEN' gives it one, with an invitation. 'potluck found' starts a new cluster"
+        }
         MachineError::Stopped => ": 'potluck join' starts it",
         MachineError::DoesNotStart(_) => ". Mend that, and run this command again",
         MachineError::ServiceDoesNotStart => {

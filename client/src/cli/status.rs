@@ -178,6 +178,12 @@ fn add_concerns(status: &Status, table: &mut Table) {
 fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let states = reports.machines().filter(|(_, count)| *count > 0).map(|(state, count)| format!("{count} {state}"));
     table.fact("machines", format!("{} ('potluck cluster status' lists them)", states.collect::<Vec<_>>().join(", ")));
+    if let [only] = reports.inviters[..]
+        && reports.nodes.len() > 2
+    {
+        let only = reports.label(only);
+        table.fact("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
+    }
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let (room, limit) = match status.room_by_quota().filter(|room| *room <= reports.room()) {
         Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),

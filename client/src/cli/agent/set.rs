@@ -81,6 +81,7 @@ fn save(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::R
     if super::report(context)?.1.activity.is_none() {
         context.screen.warn("the agent does not run: 'potluck agent start' starts it");
     }
+    context.screen.note("the next backup stores this change, so that it comes back after a loss of this computer");
     Ok(())
 }
 

@@ -23,6 +23,7 @@ use crate::cli::files::input::Piped;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::{process, signalled};
+use crate::machine::agent::settings;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
 use crate::tasks::routine::Ending;
@@ -167,8 +168,10 @@ impl Backup {
         match &paths[..] {
             [] => {
                 let nightly = context.folder().ok().map(|vault| vault.nightly_profile()).filter(|path| path.exists());
-                let hint = nightly
-                    .map(|path| format!(", or start the nightly backup now: potluck run {}", human::path(&path)));
+                let has_agent = context.folder().is_ok_and(|vault| settings(&vault).is_ok_and(|it| it.enabled));
+                let command =
+                    |path: PathBuf| if has_agent { "agent now".into() } else { format!("run {}", human::path(&path)) };
+                let hint = nightly.map(|path| format!(", or start the nightly backup now: potluck {}", command(path)));
                 Err(Usage(format!("name the files or folders to back up{}", hint.unwrap_or_default())).into())
             }
             [only] if only == Path::new("-") => Ok(Source::stream(self.stdin_name.as_bytes(), stdin)?),
