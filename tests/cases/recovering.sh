@@ -238,7 +238,7 @@ case_a_computer_that_may_not_prune_does_not_try_to_spread_old_backups() {
     house desk
     has desk thesis.txt 'Chapter 1'
     at desk potluck join "$(at bob potluck device add desk --short --words "$here/bob.txt" | grep -oE 'potluck1[a-z0-9]+')" --yes
-    for name in cat dan eve; do house $name && joins $name --no-backup; done
+    for name in cat dan eve; do house $name; joins $name --no-backup; done
     ends 0 backs_up desk
     ends 0 backs_up desk
     never_says recode

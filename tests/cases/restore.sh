@@ -248,7 +248,8 @@ case_the_latest_snapshot_is_not_taken_for_all() {
 case_a_folder_with_another_name_is_filled() {
     vault
     mkdir -p ann/{Documents,Photos} anna
-    echo letter >ann/Documents/letter && echo cat >ann/Photos/cat
+    echo letter >ann/Documents/letter
+    echo cat >ann/Photos/cat
     chmod 700 ann
     potluck backup -q ann
     ends 0 potluck restore --target beside
