@@ -84,9 +84,8 @@ pub enum HomeError {
     Name(String),
     /// This machine has no vault.
     #[error(
-        "there is no vault on this machine yet (in {}): make one with 'potluck join', 'potluck found' or \
-         'potluck vault create', use one with 'potluck vault join', or get yours back with \
-         'potluck vault recover'", .0.display()
+        "there is no vault on this machine yet (in {}): 'potluck join' sets one up, and 'potluck recover' brings a \
+         lost computer's files back. By hand, use 'potluck vault create', 'vault join' or 'vault recover'", .0.display()
     )]
     NoVault(PathBuf),
     /// No vault has this name.
