@@ -22,6 +22,9 @@ win() { there 'C:\potluck.exe' "$@"; }
 shows() { [[ $("${@:2}") =~ $1 ]]; }
 call() { curl -sS --fail-with-body --oauth2-bearer "$secret" -d "$1" "${address%#*}call"; }
 
+# The node's service listens on the default port, so such cases take turns.
+takes_port() { exec 9>"$WINEPREFIX/port.lock" && flock 9; }
+
 # A vault on a Linux node, which both systems can open.
 shared_vault() {
     vault 1
@@ -32,6 +35,7 @@ shared_vault() {
 
 case_join_installs_a_service_an_agent_and_a_page_and_leave_removes_them() {
     local address secret logon='HKCU\Software\Microsoft\Windows\CurrentVersion\Run' token
+    takes_port
     vault 3
     boot
     token=$(potluck node invite --data node1 --both --zone bob)
@@ -86,6 +90,7 @@ browses() { node "$cases/../browser/ways.js" "$1" "$(win open --print | tr -d '\
 case_the_page_sets_a_computer_up_and_replaces_it() {
     local new_prefix=$WINEPREFIX
     needs node chromium
+    takes_port
     vault 3
     boot
     mkdir "$user/Pictures"
@@ -101,7 +106,7 @@ case_the_page_sets_a_computer_up_and_replaces_it() {
     boot
     browses recovers "$(<words.txt)" "$loopback:4811"
     same "$(<"$user/Pictures/cat.jpg")" cat
-    eventually shows $'}.*\n{' win snapshots --json
+    eventually shows '"host".*"host"' win snapshots --json
 }
 
 case_the_page_brings_a_linux_computers_files_back() {
