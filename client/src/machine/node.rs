@@ -56,8 +56,12 @@ pub(crate) fn usual_folder() -> Option<PathBuf> {
 /// Tells the node of the vaults in `home` until when it is to be quiet, if there is such a node.
 pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
     let Some(data) = own_node(home) else { return Ok(()) };
-    let file = if data == service_data() { service::pause_file() } else { data.join(potluck_node::core::PAUSE) };
-    fs::write(file, until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string())
+    let text = until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string();
+    if data == service_data() {
+        return fs::write(service::pause_file(), text);
+    }
+    // In a container, the node's user owns this folder, and could put a link there.
+    durable::publish(&data.join(potluck_node::core::PAUSE), text.as_bytes())
 }
 
 /// Whether this user needs sudo for the node in `data`.

@@ -46,6 +46,10 @@ case_a_nas_joins_is_recreated_and_is_replaced() {
     eventually eval "at ann potluck node status | grep '3 up of 3'"
     silent find first/volumes/node ! -user 4701
     ends 1 crun exec node test -e /keys -o -e /folders
+    # The node's container cannot make the agent write elsewhere.
+    crun exec --user 4701:4701 node ln -s /keys/planted /data/node/pause
+    inside resume
+    silent find first/volumes/keys -name planted
 
     cp agent.log first.log
     down
