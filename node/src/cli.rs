@@ -134,7 +134,7 @@ pub enum NodeCommand {
     ShowKey(Own),
     /// Take the cluster key off this machine. The node goes on inviting, and all else asks for the key's 24 words
     LockKey(Own),
-    /// Restore the cluster key from its 24 words, so that this node can invite. The node must be stopped
+    /// Let this node invite, with the 24 words of the cluster key. Only a stopped node keeps it on disk
     RestoreKey(RestoreArgs),
     /// Check every byte in the store of a stopped node. Changes nothing without --repair
     #[command(after_help = fsck::EXIT_CODES)]

@@ -30,6 +30,8 @@ pub(super) enum WhichError {
         "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
     )]
     Unknown(Which),
+    #[error("{0} is a member, and this needs one of its machines: {1}")]
+    Member(Which, String),
     #[error("{digits} may be {}: give more digits of its id", nodes.join(" or "))]
     Ambiguous {
         digits: Which,
@@ -65,8 +67,19 @@ impl Which {
         self.0.parse().ok()
     }
 
-    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last. If there is
-    /// none, it is the only node of the member with this name.
+    /// A member's name stands for no machine, because any machine may give itself that name.
+    fn unknown(&self, table: &MemberTable) -> WhichError {
+        let (own, labels) = (table.members().filter(|it| zone::same(it.cert.zone(), &self.0)), table.labels());
+        let own =
+            Vec::from_iter(own.filter_map(|it| Some(format!("{} {}", it.node().short(), labels.get(&it.node())?))));
+        if own.is_empty() {
+            WhichError::Unknown(self.clone())
+        } else {
+            WhichError::Member(self.clone(), own.join(", "))
+        }
+    }
+
+    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
     pub(super) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
         let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
         let named: Vec<NodeId> = table.electors().filter(is_named).collect();
@@ -74,11 +87,8 @@ impl Which {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
             by_name || (self.0.len() >= LEAST && node.to_string().starts_with(&self.0))
         };
-        let is_member = !table.records().any(|record| is_meant(record.node()));
-        let mut found = table
-            .records()
-            .filter(|record| if is_member { zone::same(record.cert.zone(), &self.0) } else { is_meant(record.node()) });
-        let Some(first) = found.next() else { return Err(WhichError::Unknown(self.clone())) };
+        let mut found = table.records().filter(|record| is_meant(record.node()));
+        let Some(first) = found.next() else { return Err(self.unknown(table)) };
         let others: Vec<_> = found.collect();
         if others.is_empty() {
             return Ok(first.node());
@@ -128,6 +138,8 @@ mod tests {
             assert_eq!(id.short().parse::<Which>().unwrap().find(&table), Ok(*id));
             assert_eq!(id.to_string().to_uppercase().parse::<Which>().unwrap().whole(), Some(*id));
         }
+        let of_member = "attic".parse::<Which>().unwrap().find(&table).unwrap_err().to_string();
+        assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
             let said = Whereabouts { name: name.parse().ok(), ..Whereabouts::default() };
             table.add_whereabouts(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
