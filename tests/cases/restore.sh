@@ -267,6 +267,9 @@ case_a_folder_with_another_name_is_filled() {
     potluck backup -q lost/Photos/cat
     ends 2 potluck restore --flat --target anna
     says 'give --flat a PATH'
+    rm lost/Photos/cat
+    ends 0 potluck restore --target beside
+    never_says 'This computer has no'
 }
 
 case_one_file_of_a_day_comes_back_without_its_folders() {

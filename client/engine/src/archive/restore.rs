@@ -52,13 +52,16 @@ impl Restore<'_> {
         self.below(Bytes::new(), selection, target).await
     }
 
-    /// The same with their paths below the folder `above`, which must be the root or [`Selection::folder`].
+    /// The same with their paths below the folder `above`, which must be or hold all that is selected.
     pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
         self.session.outlast_silence(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
-        Rounds::new(Restore { reader, ..self }, above, target, true)
-            .all(&selection.roots, &|key, entry| selection.wants(key, entry))
-            .await
+        // The target keeps its owner and its mode.
+        let wanted = |key: &[u8], entry: &Entry| match selection.wants(key, entry) {
+            Wanted::Yes if *key == above => Wanted::OnTheWay,
+            wanted => wanted,
+        };
+        Rounds::new(Restore { reader, ..self }, above.clone(), target, true).all(&selection.roots, &wanted).await
     }
 
     /// Fetches one file, or one folder with its contents, as `target`.

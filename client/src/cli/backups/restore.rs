@@ -111,9 +111,15 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let all = candidates(context, (&session, &state), &mut args).await?;
     let kept = pick(context.screen, &session, &all, &args.snapshot)?;
     let reader = session.reader(&state.at(&kept.snapshot));
-    let (root, top) = ([OsString::new()], top_of(&kept.snapshot.paths));
+    let root = [OsString::new()];
     let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
-    let mut found = if paths.is_empty() { contents(&reader, &top).await? } else { Vec::new() };
+    let (mut found, mut above) = (Vec::new(), Bytes::new());
+    if paths.is_empty() {
+        let top = top_of(&reader, &kept.snapshot.paths).await?;
+        let top = top.ok_or(Usage("no one folder holds this backup: give --flat a PATH".into()))?;
+        above = top.0.clone();
+        found.push(top);
+    }
     for path in paths {
         found.push(match find_of_machine(&reader, path).await {
             Err(SessionError::NotFound(_)) => return Err(not_in((&session, &state), (&all, kept), path).await),
@@ -122,7 +128,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     }
     let asked =
         Vec::from_iter(found.iter().map(|(key, _)| format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))));
-    let (mut above, mut target) = (Bytes::new(), expanded(args.target));
+    let mut target = expanded(args.target);
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
         target = only_drive(if args.paths.is_empty() { &kept.snapshot.paths } else { &named })?;
@@ -145,7 +151,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         wait: args.wait.0,
     };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
-    if args.flat {
+    if args.flat && !paths.is_empty() {
         above = selection.folder().ok_or(Usage("--flat needs paths that lie in one folder".into()))?;
     }
     let is_shortened = args.flat || !above.is_empty();
@@ -193,42 +199,31 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             }
         })?;
         if args.paths.is_empty() && !is_shortened && !args.dry_run {
-            tell_of_other_folder(context, kept, &top)?;
+            tell_of_other_folder(context, &reader, kept).await?;
         }
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))
 }
 
-/// The deepest path that holds, or is, each of a snapshot's `paths`.
-fn top_of(paths: &[Bytes]) -> Vec<u8> {
+/// The deepest folder that holds, or is, each of a snapshot's `paths`. `None` if only the root does, or it is a file.
+async fn top_of(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry)>, SessionError> {
     let mut all = paths.iter().map(|path| Vec::from_iter(path.split(|&byte| byte == b'/')));
     let mut top = all.next().unwrap_or_default();
     all.for_each(|other| top.truncate(top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count()));
-    top.join(&b'/')
-}
-
-/// What is directly in the folder at `path`.
-async fn contents(reader: &Reader, path: &[u8]) -> anyhow::Result<Vec<(Bytes, Entry)>> {
-    let (mut listing, mut found) = (reader.list(path)?, Vec::new());
-    while let Some(listed) = listing.next().await? {
-        found.push((listed.key, listed.entry.unwrap_or_else(Entry::dir)));
-    }
-    anyhow::ensure!(
-        !found.is_empty(),
-        Usage("this backup is not of a folder with contents: give --flat a PATH".into())
-    );
-    Ok(found)
+    Ok(reader.lookup(top.join(&b'/')).await?.filter(|(key, _)| key.ends_with(b"/")))
 }
 
 /// Says how to fill another folder, if this computer lacks the backed-up one, as under another user name.
-fn tell_of_other_folder(context: &Context<'_>, kept: &ListedSnapshot, top: &[u8]) -> anyhow::Result<()> {
-    let key = crate::vault::path::dir(top)?;
-    if !key.is_empty() && !names::local(&key).is_some_and(|place| place.exists()) {
+async fn tell_of_other_folder(context: &Context<'_>, reader: &Reader, kept: &ListedSnapshot) -> anyhow::Result<()> {
+    // The restore has said what cannot be read.
+    if let Ok(Some((key, _))) = top_of(reader, &kept.snapshot.paths).await
+        && !names::local(&key).is_some_and(|place| place.exists())
+    {
         context.screen.remark(format!(
-            "This computer has no {}. To put what was in it straight into a folder, such as your new home: \
+            "This computer has no /{}. To put its contents into the folder that takes its place: \
              potluck restore {} --flat --target FOLDER",
-            human::name(top),
+            human::name(&key),
             short(&kept.id)
         ))?;
     }
