@@ -267,7 +267,7 @@ case_webdav_is_the_drive_and_ctrl_c_ends_it() {
 case_a_console_has_prompts_and_a_node_without_a_service_stops() {
     boot
     # Wine makes the terminal raw only after the first question, and wants a carriage return.
-    env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" 'GB]:' $'1GB\r' commas $'Photos\r' -- sh -c 'stty raw -echo &&
+    env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" 'your name' $'Ann\r' 'Which folders' $'Photos\r' 'GB]:' $'1GB\r' -- sh -c 'stty raw -echo &&
         wine potluck.exe found --no-service --sheet sheet.txt --lock --listen 127.0.0.1:4821 --http off &&
         touch founded' >shown &
     # Under Wine, the node and the agent keep that terminal open.

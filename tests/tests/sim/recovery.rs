@@ -74,7 +74,7 @@ async fn carry_on(session: &Session, events: u32) {
 async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
     let (folder, home) = (cluster.new_folder().unwrap(), cluster.new_folder().unwrap());
     let old = simulated::on("old".into(), Box::pin(back_up(&lost, &folder, rng))).await;
-    fs::remove_dir_all(&folder).unwrap();
+    fs::remove_dir_all(&folder).and_then(|()| fs::create_dir(&folder)).unwrap();
     let taken = Files::from_iter(old.keys().filter(|_| rng.random_bool(0.1)).map(|it| (it.clone(), b"new".into())));
     write(&taken);
 
