@@ -89,7 +89,7 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
 
     let found = || Files::from_iter(read(&folder).into_iter().chain(read(&home)));
     for round in 0.. {
-        let is_calm = round >= 8;
+        let is_calm = round >= 12;
         for number in 0..NODES {
             match (!is_calm && rng.random_bool(0.3), cluster.node(number).is_some()) {
                 (true, true) => cluster.stop(number).await,
@@ -98,7 +98,7 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
             }
         }
         sleep(seconds(60)).await;
-        carry_on(&session, if is_calm { u32::MAX } else { rng.random_range(0..30) }).await;
+        carry_on(&session, if is_calm { u32::MAX } else { 1 << rng.random_range(0..12) }).await;
         let found = found();
         assert!(taken.iter().all(|(path, bytes)| found.get(path) == Some(bytes)), "round {round} has overwritten");
         let wrong = found.iter().find(|(path, bytes)| wanted.get(*path).is_some_and(|right| right != *bytes));
