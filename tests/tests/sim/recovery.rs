@@ -104,8 +104,9 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
         let wrong = found.iter().find(|(path, bytes)| wanted.get(*path).is_some_and(|right| right != *bytes));
         assert_eq!(wrong.map(|(path, _)| path), None, "round {round}");
         if !Recovery::is_pending(session.folder()) {
-            assert_eq!(Vec::from_iter(found.keys()), Vec::from_iter(wanted.keys()), "round {round}");
-            return assert_eq!(Recovery::read(session.folder()).unwrap().unwrap().tally.left_out, 0);
+            let tally = Recovery::read(session.folder()).unwrap().unwrap().tally;
+            assert_eq!(tally.left_out, 0, "round {round}: {:?}", tally.reasons);
+            return assert_eq!(Vec::from_iter(found.keys()), Vec::from_iter(wanted.keys()), "round {round}");
         }
         assert!(!is_calm, "it does not end with all machines up");
     }
@@ -115,7 +116,10 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
 fn a_recovery_overwrites_nothing_and_ends_only_when_all_is_back() {
     for seed in (0..4).map(|number| seed() + number) {
         sim::run(seed, NetConfig::perfect(), seconds(7200), async |network| {
-            let mut cluster = SimCluster::found(network, seed, quick()).await.unwrap();
+            // A machine that sleeps for minutes must not count as lost.
+            let mut settings = quick();
+            settings.lost_after = None;
+            let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
             cluster.grow(NODES, NODES).await.unwrap();
             cluster.settled(seconds(60)).await.unwrap();
             let lost = create(&mut cluster, Scheme::new(4, 1).unwrap()).await.unwrap();
