@@ -320,7 +320,7 @@ case_an_interrupted_join_goes_on() {
     # The folders are remembered. The words were not confirmed, so they are shown again.
     as bob at_terminal 'Which folders.*Photos\]' '' 'type word ([0-9]+) ' WORD -- "${join[@]}" | grep Correct
     ends 2 as bob potluck backup
-    says "potluck run $here/bob/keys/default/nightly.toml"
+    says 'potluck agent now'
     same "$(as bob potluck snapshots --json | wc -l)" 1
     counts ann 2
 }

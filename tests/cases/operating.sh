@@ -315,7 +315,7 @@ case_the_founders_disk_dies() {
     same "$(id_of 3)" "$heir"
 
     section "After the old disk has died"
-    ID=${founder:0:8} ZONE=z1 on 3 1
+    ID=${founder:0:8} ZONE=z1 on 3 1 <words.txt
     TOKEN=$(token) on 1 2
     all_up 1 2 3 4
     shows 1 '^zone +z1'
