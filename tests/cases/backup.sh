@@ -168,6 +168,10 @@ case_files_that_grow_or_vanish_meanwhile() {
     noise 1M f/m100
     potluck backup f --limit-upload 50MB --read-concurrency 1 2>warnings &
     halt_at $! f/m100
+    # That may have been the short look at its first bytes.
+    kill -CONT $!
+    sleep 0.1
+    halt_at $! f/m100
     echo more >>f/a
     rm -r f/m* f/z
     kill -CONT $!
