@@ -261,11 +261,11 @@ mod tests {
         assert_eq!(wrong.parse::<RecoverySheet>(), Err(SheetError::Words(unknown)));
         let said = |right, slip| text.replacen(right, slip, 1).parse::<RecoverySheet>().unwrap_err();
         for slip in ["", "070e1", "070x15", "070e155"] {
-            assert_eq!(said("070e15", slip), SheetError::Cluster(15), "{slip}");
+            assert_eq!(said("070e15", slip), SheetError::Cluster(18), "{slip}");
         }
-        assert!(matches!(said("2.9:", "2.lO:"), SheetError::Node(19, NodeError::Address(_))));
-        assert_eq!(said("01@", "1@"), SheetError::Node(19, NodeError::Key));
-        assert!(said(":7700", ":77000").to_string().starts_with("line 19: \"192.0.2.9:77000\" has no port"));
+        assert!(matches!(said("2.9:", "2.lO:"), SheetError::Node(22, NodeError::Address(_))));
+        assert_eq!(said("01@", "1@"), SheetError::Node(22, NodeError::Key));
+        assert!(said(":7700", ":77000").to_string().starts_with("line 22: \"192.0.2.9:77000\" has no port"));
         assert_eq!(words.join(" ").parse::<RecoverySheet>(), Err(SheetError::NoCluster));
         assert_eq!("".parse::<RecoverySheet>(), Err(PhraseError::Count { count: 0, lines: None }.into()));
     }
