@@ -97,6 +97,9 @@ impl Life {
     pub(super) async fn enrol(&mut self) -> anyhow::Result<()> {
         let (member, token) = (self.members.len(), self.machines.cluster.invite(true).await?.to_string());
         let owner = self.new_device(format!("desk-{member}"))?;
+        // Snapshots record the profile, which names this folder. So it must be the same in every run.
+        let owner = Device { home: self.files.join(format!("keys-{}", owner.ip)), ..owner };
+        fs::create_dir(&owner.home)?;
         let sheet = self.machines.cluster.new_folder()?.join("sheet.txt");
         let made = self.run(&owner, &["vault", "create", &token, "--no-passphrase", "--sheet", &text(&sheet)]).await?;
         if made.err.contains("disks are full") && self.machines.all.iter().any(|it| it.is_full && it.exists()) {

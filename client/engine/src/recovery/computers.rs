@@ -23,7 +23,9 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         let file = std::fs::File::open(vault.path().join(name)).ok()?;
         Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
     };
-    let home = std::env::home_dir().map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
+    let home = std::env::home_dir()
+        .filter(|_| !crate::os::simulated::is_on())
+        .map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
     let mut settings = Settings::read(vault).ok().flatten();
     settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
     Setup {
