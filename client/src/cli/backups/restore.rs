@@ -116,7 +116,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let (mut found, mut above) = (Vec::new(), Bytes::new());
     if paths.is_empty() {
         let top = top_of(&reader, &kept.snapshot.paths).await?;
-        let top = top.ok_or(Usage("no one folder holds this backup: give --flat a PATH".into()))?;
+        let top = top.ok_or(Usage("this backup is not of a single folder: give --flat a PATH".into()))?;
         above = top.0.clone();
         found.push(top);
     }

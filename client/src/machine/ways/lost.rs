@@ -230,7 +230,8 @@ async fn plan<G: Guide>(
         let planned = planned.await.map_err(MachineError::from)?;
         let inheritance = Inheritance::of(lost, &planned.places);
         let doubt =
-            "Without a sure time of the theft, the settings of programs are put aside too: they could start a thief's.";
+            "The time of the theft is not certain, so your programs' settings are put aside too. A thief may have \
+             changed them.";
         let plan = Plan {
             name: human::name(lost.host().as_bytes()),
             time_ms: planned.backup_ms,
