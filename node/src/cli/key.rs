@@ -74,13 +74,18 @@ pub(super) fn is_needed(call: &admin::Kind) -> bool {
     )
 }
 
+/// Lets the running node invite without the key.
+async fn delegate_itself(operator: Operator) -> anyhow::Result<()> {
+    operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
+    operator.close().await;
+    Ok(())
+}
+
 /// Checks the words, lets the running node invite by a mandate, and removes the key.
 pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     if !identity::is_key_locked(folder) {
         ask(identity::cluster_key(folder)?.public().into())?;
-        let operator = Operator::connect(folder)?;
-        operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
-        operator.close().await;
+        delegate_itself(Operator::connect(folder)?).await?;
         identity::lock_cluster_key(folder)?;
     }
     say!(
@@ -90,12 +95,11 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
 }
 
 /// Makes a running node the founder's successor, as if it had been given the key and locked.
-async fn succeed(folder: &Path, seed: [u8; 32]) -> anyhow::Result<u8> {
+async fn take_founders_role(folder: &Path, seed: [u8; 32]) -> anyhow::Result<u8> {
     let operator = Operator::connect(folder)?;
     let seed = check(operator.cluster, seed)?;
     operator.lent.get_or_init(|| seed);
-    operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
-    operator.close().await;
+    delegate_itself(operator).await?;
     identity::mark_key_locked(folder)?;
     say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
     Ok(DONE)
@@ -105,7 +109,7 @@ async fn succeed(folder: &Path, seed: [u8; 32]) -> anyhow::Result<u8> {
 pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
     let seed = read()?;
     let cert = match identity::restore_cluster_key(folder, &seed) {
-        Err(IdentityError::Locked(_)) if !identity::governs(folder) => return succeed(folder, seed).await,
+        Err(IdentityError::Locked(_)) if !identity::governs(folder) => return take_founders_role(folder, seed).await,
         restored => restored?,
     };
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());

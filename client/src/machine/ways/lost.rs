@@ -229,8 +229,7 @@ async fn plan<G: Guide>(
         let planned = Box::pin(recovery::Plan::of((session, state), lost, (&home, is_doubted), crate::os::may_write));
         let planned = planned.await.map_err(MachineError::from)?;
         let inheritance = Inheritance::of(lost, &planned.places);
-        let doubt =
-            "The time of the theft is not certain, so your programs' settings are put aside too. A thief may have \
+        let doubt = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may have \
              changed them.";
         let plan = Plan {
             name: human::name(lost.host().as_bytes()),
