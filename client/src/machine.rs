@@ -6,6 +6,8 @@
 pub(crate) mod agent;
 #[cfg(feature = "embedded")]
 mod container;
+#[cfg(feature = "embedded")]
+pub(crate) mod elevation;
 mod error;
 #[cfg(feature = "embedded")]
 pub(crate) mod host;
@@ -22,8 +24,6 @@ pub(crate) mod node;
 pub(crate) mod os;
 #[cfg(feature = "embedded")]
 mod retiring;
-#[cfg(feature = "embedded")]
-pub(crate) mod rights;
 pub(crate) mod scheduled;
 #[cfg(feature = "embedded")]
 pub(crate) mod service;

@@ -16,11 +16,11 @@ use potluck_proto::{durable, os};
 
 use super::OWN_NODE as OWN;
 use super::container;
+use super::elevation::{self, Ended};
 use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
 use super::job::program;
 use super::os::{service, service_data};
-use super::rights::{self, Ended};
 use super::service::erase_node;
 use super::waiting::{FOR_NODE, patiently};
 use crate::human;
@@ -373,11 +373,11 @@ impl<'a> OwnNode<'a> {
 
     fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
         let needs_root = command.get_program() == "sudo";
-        if needs_root && rights::come_from_desktop() {
+        if needs_root && elevation::come_from_desktop() {
             let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
-            return rights::run_as_root(&Vec::from_iter(words), input);
+            return elevation::run_as_root(&Vec::from_iter(words), input);
         }
-        rights::run(command, input).map_err(|error| match needs_root {
+        elevation::run(command, input).map_err(|error| match needs_root {
             true => MachineError::NoSudo(error),
             false => MachineError::Process(format!("cannot start a process: {error}")),
         })

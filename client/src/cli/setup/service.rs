@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+use crate::machine::elevation;
 use crate::machine::os::service;
-use crate::machine::rights;
 use crate::machine::service::{ServiceNotice, VERSION};
 
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ impl Service {
             Self::Prepare { disk } => service::prepare(&disk, tell)?,
             Self::Start { user, anew } => service::start(user, anew, tell)?,
             Self::Remove { erase } => service::remove(erase)?,
-            Self::Helper => rights::help(std::io::stdin(), std::io::stdout().lock())?,
+            Self::Helper => elevation::help(std::io::stdin(), std::io::stdout().lock())?,
             Self::System { words } => service::for_system(&words)?,
         }
         Ok(())
