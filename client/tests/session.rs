@@ -260,8 +260,9 @@ async fn what_was_sent_once_is_not_sent_again() {
     drop(writer);
     assert!(everything(&session).await.is_empty());
     let index = session.folder().path().join("chunks");
+    // The first stripe has 13 MiB, less up to one chunk of 2 MiB. Where chunks end depends on the vault's key.
     for (name, limit, lost, everything) in
-        [("b", 8 << 20, false, true), ("c", 0, false, false), ("d", 0, true, true), ("e", 20 << 20, true, false)]
+        [("b", 9 << 20, false, true), ("c", 0, false, false), ("d", 0, true, true), ("e", 20 << 20, true, false)]
     {
         if lost {
             std::fs::remove_file(&index).unwrap();
