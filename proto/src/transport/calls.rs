@@ -4,5 +4,6 @@ pub(in crate::transport) mod budget;
 pub(in crate::transport) mod call;
 pub(in crate::transport) mod exchange;
 pub(in crate::transport) mod frame;
+pub(in crate::transport) mod precedence;
 mod redeem;
 pub(in crate::transport) mod serve;

@@ -116,6 +116,13 @@ pub(super) const EARLY_WINDOW: u32 = 256 << 10;
 /// that hold budget.
 pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 
+/// A frame up to this length does not wait behind longer ones.
+pub(super) const SHORT_FRAME: usize = MIB;
+
+/// Bytes of such requests that may be unanswered beyond [`CONNECTION_WINDOW`]. If a peer has no budget for them, they
+/// hold the others up for [`ADMISSION_TIME`] at worst.
+pub(super) const SHORT_WINDOW: usize = MIB;
+
 /// The most that a connection keeps unacknowledged, in bytes.
 pub(super) const SEND_WINDOW: u64 = 8 << 20;
 

@@ -87,10 +87,10 @@ async fn converse(
     frame: Vec<Bytes>,
     limit: FrameLimit,
 ) -> Result<(reply::Kind, Bytes), CallError> {
-    let _unanswered = link.unanswered(head.frame_len()).await;
+    let _unanswered = link.precedence.admit(head.frame_len()).await;
     let (send, mut recv) = link.connection.open_bi().await.map_err(|error| CallError::Closed(error.to_string()))?;
     let mut send = Sending { stream: send, whole: false, answered: false };
-    match frame::write(&mut send.stream, frame).await {
+    match link.precedence.write(&mut send.stream, frame).await {
         Ok(()) => {
             send.whole = true;
             shared.stats.lock().bytes_out += head.frame_len() as u64;

@@ -127,7 +127,7 @@ async fn answer(
         }
     };
     let sent = async {
-        if frame::write(&mut send, frame).await.is_ok() {
+        if link.precedence.write(&mut send, frame).await.is_ok() {
             shared.stats.lock().bytes_out += head.frame_len() as u64;
             // The answer stays in memory until it is acknowledged, and closing would lose it.
             tokio::select! {

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::close_code;
 use crate::key::PublicKey;
 use crate::sync::Mutex;
-use crate::transport::calls::budget::{self, Shares};
+use crate::transport::calls::budget::Shares;
+use crate::transport::calls::precedence::Precedence;
 use crate::transport::detour::routes::{Hop, canonical};
-use crate::transport::limits::{CONNECTION_WINDOW, LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT, SPOILED_RTT};
+use crate::transport::limits::{LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT, SPOILED_RTT};
 use crate::transport::line::congestion;
 use crate::transport::{Caller, Role};
 
@@ -23,8 +23,7 @@ pub(in crate::transport) struct Link {
     /// Whether this side made it.
     pub(super) dialled: bool,
     pub(super) made: Instant,
-    /// Limits the bytes of unanswered requests to the peer's receive window.
-    pub(super) unanswered: Arc<Semaphore>,
+    pub(in crate::transport) precedence: Precedence,
     /// The peer's shares of the request slots, request bytes and answer bytes, common to all its connections.
     pub(in crate::transport) slot_shares: Shares,
     pub(in crate::transport) request_shares: Shares,
@@ -59,7 +58,7 @@ impl Link {
             caller,
             dialled,
             made: now,
-            unanswered: Arc::new(Semaphore::new(CONNECTION_WINDOW as usize)),
+            precedence: Precedence::new(),
             slot_shares,
             request_shares,
             answer_shares,
@@ -187,11 +186,6 @@ impl Link {
             return Duration::ZERO;
         }
         now.saturating_duration_since(*self.used.lock())
-    }
-
-    /// Reserves `bytes` of the window for unanswered requests. A larger request takes the whole window.
-    pub(in crate::transport) async fn unanswered(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        budget::take(&self.unanswered, bytes, CONNECTION_WINDOW as usize).await
     }
 }
 
