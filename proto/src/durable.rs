@@ -36,7 +36,7 @@ fn replace_with(path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<
     let mut draft = path.as_os_str().to_owned();
     draft.push(format!(".{:016x}.new", RandomState::new().build_hasher().finish()));
     let mut file = create(Path::new(&draft))?;
-    let written = write(&mut file, Path::new(&draft)).and_then(|()| file.sync_all());
+    let written = write(&mut file, Path::new(&draft)).and_then(|()| sync_all(&file));
     drop(file);
     let written = written.and_then(|()| os::when_free(|| fs::rename(&draft, path)));
     if written.is_err() {
@@ -108,6 +108,16 @@ pub fn make_folder(folder: &Path) -> io::Result<()> {
         os::hand_over(&os::open_folder(above)?, above);
     }
     os::make_private_folder(folder)
+}
+
+/// Makes a file's bytes durable, also on a disk that lacks the system's strongest way.
+pub fn sync_data(file: &File) -> io::Result<()> {
+    file.sync_data().or_else(|refusal| os::sync_weakly(file, refusal))
+}
+
+/// The same for its bytes and its metadata.
+pub fn sync_all(file: &File) -> io::Result<()> {
+    file.sync_all().or_else(|refusal| os::sync_weakly(file, refusal))
 }
 
 /// Makes a folder's entries (creations, renames, removals) durable.

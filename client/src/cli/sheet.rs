@@ -155,7 +155,7 @@ impl NewSheet {
     }
 
     pub(crate) fn write_text(mut self, text: &str) -> anyhow::Result<()> {
-        let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
+        let written = self.file.write_all(text.as_bytes()).and_then(|()| potluck_proto::durable::sync_all(&self.file));
         written.with_context(|| {
             let path = self.path.display();
             format!("the recovery sheet cannot be written to {path}: show it with 'potluck vault sheet'")

@@ -112,7 +112,17 @@ pub fn shut_out_others(_: &Path) -> io::Result<()> {
 }
 
 pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+    let folder = File::open(folder)?;
+    folder.sync_all().or_else(|refusal| sync_weakly(&folder, refusal))
+}
+
+/// Syncs a file as far as its disk allows, if that has refused the full sync of macOS, as shares do.
+pub(crate) fn sync_weakly(file: &File, refusal: io::Error) -> io::Result<()> {
+    use rustix::io::Errno;
+    match Errno::from_io_error(&refusal) {
+        Some(Errno::NOTSUP | Errno::INVAL | Errno::NOTTY) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(file)?),
+        _ => Err(refusal),
+    }
 }
 
 /// The absolute path without links.

@@ -126,6 +126,11 @@ pub(crate) fn open_folder(path: &Path) -> io::Result<File> {
     File::options().access_mode(0).custom_flags(FILE_FLAG_BACKUP_SEMANTICS | FILE_FLAG_OPEN_REPARSE_POINT).open(path)
 }
 
+/// There is only one kind of sync.
+pub(crate) fn sync_weakly(_: &File, refusal: io::Error) -> io::Result<()> {
+    Err(refusal)
+}
+
 pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
     let folder = when_free(|| File::options().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(folder))?;
     match folder.sync_all() {

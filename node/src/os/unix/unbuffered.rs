@@ -43,7 +43,7 @@ impl Disk {
         remove()?;
         let probed = disk.create(&probe, BLOCK as u64).and_then(|file| {
             disk.write_at(&file, 0, &[&[0; BLOCK]])?;
-            file.sync_data()?;
+            potluck_proto::durable::sync_data(&file)?;
             disk.read(&disk.open(&probe)?, 0..5)
         });
         remove()?;

@@ -269,7 +269,7 @@ impl DiskFile for FolderFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        durable::sync_data(&self.file)
     }
 
     fn len(&self) -> io::Result<u64> {

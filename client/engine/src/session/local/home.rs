@@ -377,7 +377,7 @@ impl Seat {
                 let path = self.folder.path.join(file);
                 match File::options().write(true).open(&path) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                    old => old.and_then(|old| old.write_all_at(&bytes, 0).and_then(|()| old.sync_data())),
+                    old => old.and_then(|old| old.write_all_at(&bytes, 0).and_then(|()| durable::sync_data(&old))),
                 }
                 .map_err(io_at(&path))
             }

@@ -111,6 +111,6 @@ impl DiskFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_data()
+        durable::sync_data(self)
     }
 }

@@ -55,6 +55,10 @@ impl Pass<'_> {
 
     /// A path that cannot be examined or listed. It `is_named` if the user has asked for this very path.
     pub(super) fn cannot_list(&mut self, path: &Path, error: io::Error, is_named: bool) {
+        // macOS says that of a folder that is only in iCloud.
+        if error.kind() == ErrorKind::Deadlock {
+            return self.lacks_from_cloud(path, None);
+        }
         let kind = if is_named && error.kind() == ErrorKind::NotFound { GapKind::Disk } else { GapKind::Unreadable };
         if self.lacks(kind, path, None) {
             self.stats.lacks_root |= is_named;
@@ -93,7 +97,13 @@ impl Pass<'_> {
     pub(super) fn is_in_cloud(&mut self, found: &Found, old: Option<&Entry>) {
         let (size, mtime_ns) = (found.metadata.len(), found.metadata.mtime_ns());
         let is_stored = old.is_some_and(|old| (old.size, old.mtime_ns) == (size, mtime_ns));
-        if !is_stored && size > 0 && self.lacks(GapKind::Cloud, &found.path, Some(size)) {
+        if !is_stored && size > 0 {
+            self.lacks_from_cloud(&found.path, Some(size));
+        }
+    }
+
+    fn lacks_from_cloud(&mut self, path: &Path, size: Option<u64>) {
+        if self.lacks(GapKind::Cloud, path, size) {
             self.skipped.placeholders += 1;
             self.stats.left_out += 1;
         }
