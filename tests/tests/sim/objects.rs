@@ -7,10 +7,12 @@ use futures_util::future::join_all;
 use potluck::session::Session;
 use potluck::session::objects::{Notes, ObjectError, Objects, Uploaded};
 use potluck_node::config::Settings;
-use potluck_proto::human::Span;
+use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::{SimCluster, quick};
+use potluck_tests::homes::{Homes, between};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{self, another, compare, name, noise, prune, read, remove, store, swept, used};
+use tokio::time::{Instant, sleep};
 
 use crate::{seconds, seed};
 
@@ -44,7 +46,7 @@ fn a_prune_takes_neither_a_running_upload_nor_bytes_that_come_again() {
         let (cluster, objects, other) = founded(network).await;
         let files = BTreeMap::from([("slow", noise(1, 4_000_000)), ("again", noise(2, 900_000))]);
         let slow = upload(&objects, &files["slow"]).await.unwrap();
-        put(&objects, "flushes the first bytes of slow", b"").await.unwrap();
+        put(&objects, "enrolls the bytes of slow", b"").await.unwrap();
         put(&objects, "again", &files["again"]).await.unwrap();
         remove(&other, "again").await;
         swept(&other, prune(&other).await, NODES).await;
@@ -111,11 +113,80 @@ fn a_view_is_the_newest_or_none_and_a_refusal_rests_on_what_is_stored() {
             cluster.start(number).await.unwrap();
         }
         cluster.settled(seconds(300)).await.unwrap();
-        let back = tokio::time::Instant::now();
+        let back = Instant::now();
         while let Err(why) = put(&objects, "later", b"").await {
             assert!(back.elapsed() < seconds(120), "{why}");
-            tokio::time::sleep(seconds(5)).await;
+            sleep(seconds(5)).await;
         }
         assert!(objects.view().await.unwrap().get(b"read").await.unwrap().is_some());
+    });
+}
+
+/// Sends five large files at once over 5 Mbit/s, and small requests beside them. Returns the part of the line that the
+/// files' own bytes have used.
+fn beside_large_uploads(helper_budget: Option<ByteSize>) -> f64 {
+    const LINE: u64 = 625_000;
+    sim::run(seed(), between(), LIMIT, |network| async move {
+        let homes = Homes::new(network, seed(), 5, Settings { helper_budget, ..Settings::default() }).await.unwrap();
+        homes.set_uplink(0, LINE);
+        let (objects, began) = (&Objects::new(homes.session.clone()), Instant::now());
+        let files = BTreeMap::from_iter((0..).zip(["a", "b", "c", "d", "e"]).map(|(n, it)| (it, noise(n, 8 << 20))));
+        let large = files.iter().map(|(name, bytes)| async move {
+            put(objects, name, bytes).await.unwrap();
+            began.elapsed()
+        });
+        let small = async {
+            for number in 0.. {
+                let asked = Instant::now();
+                put(objects, "note", &noise(number, [5, 20_000, 200_000][number as usize % 3])).await.unwrap();
+                objects.view().await.unwrap();
+                assert!(asked.elapsed() < seconds(3), "write {number} takes {:?}", asked.elapsed());
+                sleep(seconds(4)).await;
+            }
+        };
+        let mut ends = tokio::select! { biased; ends = join_all(large) => ends, () = small => unreachable!() };
+        ends.sort();
+        assert!(ends[0] < ends[4] * 3 / 10 && ends[2] < ends[4] * 9 / 10, "they end together: {ends:?}");
+        compare(&homes.session, &files).await;
+        (40 << 20) as f64 / LINE as f64 / ends[4].as_secs_f64()
+    })
+}
+
+#[test]
+fn on_a_slow_line_small_requests_go_first_and_large_ones_in_turn() {
+    let used = beside_large_uploads(None);
+    // The small files take a tenth here, and the last stripe's helper needs as long again for so few bytes.
+    assert!(used > 0.65, "{used}");
+}
+
+#[test]
+fn the_same_holds_where_no_node_helps() {
+    let used = beside_large_uploads(Some(ByteSize(0)));
+    assert!(used > 0.35, "{used}");
+}
+
+#[test]
+fn large_files_and_small_ones_share_one_quota() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, objects, other) = founded(network).await;
+        cluster.set_quota(other.vault_id(), 16 << 20).await.unwrap();
+        let has_quota = |cluster: &SimCluster| {
+            let mut views = cluster.running().map(|node| node.core().membership.view());
+            views.all(|view| view.table.vault(&other.vault_id()).is_some_and(|cert| cert.quota() == 16 << 20))
+        };
+        cluster.until("all know the quota", seconds(300), has_quota).await.unwrap();
+        objects.session().cluster().connect().await.unwrap();
+        let (objects, files) = (&objects, Vec::from_iter((0..4).map(|number| noise(number, 4 << 20))));
+        let ends =
+            join_all(files.iter().zip(["a", "b", "c", "d"]).map(|(bytes, name)| put(objects, name, bytes))).await;
+        assert_eq!(ends.iter().filter(|end| end.is_ok()).count(), 2, "{ends:?}");
+        let mut small = 0;
+        while put(objects, "small", &noise(10 + small, 100_000)).await.is_ok() {
+            small += 1;
+        }
+        assert!(small < 21, "{small} fit beside them");
+        let mut index = objects.upload_with_grace();
+        index.write(&noise(5, 1 << 20)).await.unwrap();
+        name(objects, "index", index.finish().await.unwrap()).await.unwrap();
     });
 }

@@ -25,6 +25,9 @@ use super::placing::Placing;
 /// A stripe with fewer bytes is not worth the further round trips.
 const SMALL: u32 = 256 << 10;
 
+/// A stripe with fewer bytes goes directly if the line is taken. A commit may wait for it.
+const URGENT: u32 = 1 << 20;
+
 /// A stripe with so many bytes shows how fast the line is.
 const LARGE: u32 = 4 << 20;
 
@@ -67,6 +70,7 @@ impl Cluster {
         shards: &[Bytes],
         &wire::PutShard { sweep, enrolls, .. }: &wire::PutShard,
         placing: &mut Placing,
+        left: &(dyn Fn() + Sync),
     ) -> Option<Trial<'_>> {
         let (Helpers { turns, line }, k, shard_len) = (&*self.helpers, header.scheme.k(), header.shard_len as usize);
         let habits = |node: &NodeId| view.table.whereabouts(node).map(|signed| signed.habits).unwrap_or_default();
@@ -79,7 +83,7 @@ impl Cluster {
         if far.len() <= k {
             return None;
         }
-        let line = line.lock().await;
+        let line = if header.data_len < URGENT { line.try_lock().ok()? } else { line.lock().await };
         let (saved, peak) = ((far.len() - k) as f64 / shards.len() as f64, self.calls.uplink.peak());
         let pays = |node: &NodeId| self.calls.round_trip(node).is_some_and(|time| turns.lock().pays(saved, time, peak));
         let can_help = |node: &NodeId| habits(node).helps && !self.calls.is_relayed(node) && pays(node);
@@ -95,6 +99,7 @@ impl Cluster {
 
         let (data, began) = (Bytes::from(shards[..k].concat()).slice(..header.data_len as usize), Instant::now());
         if self.hand_over(helper, &call, data, line).await {
+            left();
             let patience = turns.lock().patience(far.len() * shard_len, began.elapsed(), helpers.len());
             // Whatever the helper answers, and if it does not, the proofs decide.
             self.spread(helper, &call, Bytes::new(), patience).await;

@@ -123,17 +123,18 @@ impl Cluster {
 
     /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
     pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
-        self.put(header, shards, sweep, false).await
+        self.put(header, shards, sweep, false, &|| ()).await
     }
 
     /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
-    /// stripe until its next head names it.
+    /// stripe until its next head names it. `left` may be called when the stripe has mostly left this machine.
     pub(crate) async fn put(
         &self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         sweep: u64,
         enrolls: bool,
+        left: &(dyn Fn() + Sync),
     ) -> Result<Placed, PutError> {
         let scheme = header.scheme;
         check(header, &shards)?;
@@ -152,7 +153,7 @@ impl Cluster {
         }
         let mut placing = Placing::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), index: 0, sweep, enrolls, helped: false };
-        let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing)).await;
+        let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, left)).await;
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
         let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
         let mut sends = FuturesUnordered::new();
@@ -167,8 +168,8 @@ impl Cluster {
             }
             let over = *moved.lock() + longest;
             // Look again at the very moment when a silent node is due to be replaced.
-            let left = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
-            let look = left.filter(|left| !left.is_zero()).fold(LOOK, Duration::min);
+            let waits = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
+            let look = waits.filter(|wait| !wait.is_zero()).fold(LOOK, Duration::min);
             let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + look);
             let event = tokio::select! {
                 biased;
@@ -176,7 +177,12 @@ impl Cluster {
                 () = tokio::time::sleep_until(wake) => if wake == over { Event::Over } else { Event::Look },
             };
             match event {
-                Event::Answer(node, Ok(())) => placing.took(node, Instant::now()),
+                Event::Answer(node, Ok(())) => {
+                    placing.took(node, Instant::now());
+                    if 2 * placing.taken().len() > scheme.n() {
+                        left();
+                    }
+                }
                 Event::Answer(node, Err(error)) => {
                     tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
                     let pause = self.calls.jitter(RETRY_PAUSE * placing.tries(node).max(1));
@@ -201,12 +207,7 @@ impl Cluster {
         if verdict == Verdict::Degraded {
             self.tell_of_missing(&view, header, &nodes);
         }
-        self.cache.note(&header.id(), |known| {
-            known.header = Some(header.clone());
-            for (index, node) in &nodes {
-                known.holders.entry(*index).or_default().insert(*node);
-            }
-        });
+        self.note_holders(header, &nodes);
         match verdict {
             Verdict::Whole | Verdict::Degraded => {
                 let losses_survived = nodes.len() - scheme.k();
@@ -224,6 +225,15 @@ impl Cluster {
                 refusal: refusals.most(),
             }),
         }
+    }
+
+    fn note_holders(&self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+        self.cache.note(&header.id(), |known| {
+            known.header = Some(header.clone());
+            for (index, node) in nodes {
+                known.holders.entry(*index).or_default().insert(*node);
+            }
+        });
     }
 
     /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.

@@ -2,7 +2,7 @@
 //!
 //! All connections share the uplink, and a node drops a request that arrives too slowly. The bandwidth is unknown at
 //! first, so all shards start at once and throughput is measured. If they are too many, the newest are cancelled and
-//! queued.
+//! queued. Small shards, such as those of a commit, queue only among themselves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +14,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Measure only with more bytes than this in flight, because an idle uplink looks slow.
 const LITTLE: u64 = 1 << 20;
+
+/// A shard up to this size does not wait for larger ones.
+const SMALL: u64 = 512 << 10;
 
 /// The measuring window. Bytes queued in routers count as sent, and can be a second's worth on a slow uplink.
 const MEASURED: Duration = Duration::from_secs(2);
@@ -73,16 +76,19 @@ impl Sending {
         before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
     }
 
+    /// The bytes that go before a shard with this number and size.
+    fn before(&self, number: u64, bytes: u64) -> u64 {
+        self.shards.range(..number).map(|(_, other)| *other).filter(|other| bytes > SMALL || *other <= SMALL).sum()
+    }
+
     /// Whether a shard would not arrive in time even if half of all had been sent: the household has taken the line.
     fn is_hopeless(&self, number: u64) -> bool {
-        let before: u64 = self.shards.range(..number).map(|(_, bytes)| bytes).sum();
-        self.shards.get(&number).is_some_and(|bytes| !self.fits(before / 2, *bytes))
+        self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes) / 2, bytes))
     }
 
     /// Whether this shard is one too many.
     fn is_crowded(&self, number: u64) -> bool {
-        let before = self.shards.range(..number).map(|(_, bytes)| bytes).sum();
-        self.shards.get(&number).is_some_and(|bytes| !self.fits(before, *bytes))
+        self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes), bytes))
     }
 }
 
@@ -91,8 +97,8 @@ pub(super) struct Uplink {
     sending: Mutex<Sending>,
     /// Notified when a shard ends.
     ended: Notify,
-    /// Held by the first waiter in the queue.
-    next: tokio::sync::Mutex<()>,
+    /// Held by the first waiter in the queue of small shards, and in that of large ones.
+    next: [tokio::sync::Mutex<()>; 2],
 }
 
 impl Uplink {
@@ -103,7 +109,7 @@ impl Uplink {
 
     /// Waits until a shard of `bytes` may be sent, calling `waits` periodically.
     pub(super) async fn turn(&self, bytes: u64, mut waits: impl FnMut()) -> Place<'_> {
-        let mut next = std::pin::pin!(self.next.lock());
+        let mut next = std::pin::pin!(self.next[usize::from(bytes > SMALL)].lock());
         let _next = loop {
             match timeout(LOOK, &mut next).await {
                 Ok(next) => break next,
@@ -114,7 +120,7 @@ impl Uplink {
             let ended = self.ended.notified();
             {
                 let mut sending = self.sending.lock();
-                if sending.fits(sending.shards.values().sum(), bytes) {
+                if sending.fits(sending.before(u64::MAX, bytes), bytes) {
                     let on_trial = sending.rate.is_none();
                     return Place { uplink: self, number: sending.begin(bytes), on_trial };
                 }
@@ -152,7 +158,7 @@ impl Place<'_> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         self.uplink.sending.lock().shards.remove(&self.number);
-        self.uplink.ended.notify_one();
+        self.uplink.ended.notify_waiters();
     }
 }
 

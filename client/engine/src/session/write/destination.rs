@@ -39,16 +39,19 @@ impl Destination {
     }
 
     /// Puts a stripe on the ring. It outlasts an outage: a router's restart must not end a long backup.
+    ///
+    /// For `left`, see [`Cluster::put`].
     pub(super) async fn put(
         &self,
         header: &SignedHeader,
         shards: &[Bytes],
         sweep: u64,
+        left: &(dyn Fn() + Sync),
     ) -> Result<Placed, SessionError> {
         let mut until = Until::default();
         loop {
             self.keyring.may_seal()?;
-            match self.cluster.put(header, shards.to_vec(), sweep, true).await {
+            match self.cluster.put(header, shards.to_vec(), sweep, true, left).await {
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>
                 {

@@ -1,12 +1,15 @@
 //! The present files as an object store, for servers with many callers.
 //!
-//! A read shows every commit that was acknowledged before it began, or fails. Uploads stream side by side into one
-//! writer, and changes that wait together share a commit.
+//! A read shows every commit that was acknowledged before it began, or fails. Changes that wait together share a
+//! commit, which also carries the small files. Large files go beside it, one after the other, and hold no commit up.
 
+mod bulk;
 mod change;
 mod desk;
+mod error;
 mod incoming;
 mod notes;
+mod queue;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +20,8 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 pub use self::change::Change;
-pub use self::desk::ObjectError;
 use self::desk::{Desk, settled_heads};
+pub use self::error::ObjectError;
 pub use self::incoming::{Incoming, Uploaded};
 pub use self::notes::Notes;
 use crate::session::{Reader, Session};
@@ -97,6 +100,12 @@ impl Objects {
     pub fn upload(&self) -> Incoming {
         self.follow_members();
         Incoming::new(self.desk.clone(), self.large.clone())
+    }
+
+    /// The same for a file that its program needs in order to make room. It may exceed the quota by a little.
+    #[must_use]
+    pub fn upload_with_grace(&self) -> Incoming {
+        self.upload().with_grace()
     }
 
     /// Fails if a large file would not fit into the quota uncompressed. Its first bytes would fill that until a prune.

@@ -36,6 +36,11 @@ impl Quota {
         (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
     }
 
+    /// The same for a file that another program needs in order to make room. A prune keeps half of what it may move.
+    pub(super) fn room_with_grace(self, scheme: Scheme) -> u64 {
+        Self { limit: self.limit.saturating_add(MOVED_ABOVE / 2 * scheme.n() as u64), ..self }.room(scheme)
+    }
+
     /// File bytes that are kept for small files.
     pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
         Self { used: 0, ..self }.room(scheme) / RESERVED

@@ -66,6 +66,11 @@ pub(in crate::session) enum Sealed {
 }
 
 impl Sealers {
+    pub(super) fn new(keys: VaultKeys) -> Self {
+        let (idle, known, index, lost, level) = Default::default();
+        Self { keys, idle, known, index, lost, level }
+    }
+
     pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find(id, &|stripe| !self.lost.contains(stripe)))
     }

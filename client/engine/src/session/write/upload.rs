@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::Read;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
@@ -51,7 +51,7 @@ const UNDER_WAY: usize = 78 << 20;
 const UNIT: usize = 64 << 10;
 
 /// Most stripes being coded and placed.
-const STRIPES: usize = 3;
+pub(super) const STRIPES: usize = 3;
 
 /// Most chunks of a file's previous version loaded for deduplication.
 const KNOWN_OF_OLD: usize = 1 << 13;
@@ -161,10 +161,16 @@ pub(in crate::session) struct Upload {
     reported: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: Allowance,
+    /// The contents that are being stored may exceed the quota by a little.
+    pub(super) has_grace: bool,
+    beside: Unplaced,
     recording: Recording,
     /// Where it reads trees.
     source: Source,
 }
+
+/// Bytes that are charged to an upload's quota, but sent by somebody else, and not placed yet.
+pub(super) type Unplaced = Arc<AtomicUsize>;
 
 /// A batch of chunks being sealed.
 pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionError>>;
@@ -185,20 +191,15 @@ impl Upload {
             swept: false,
             doubted: false,
             sealer: Sealer::new(&keys).map_err(VaultError::from)?,
-            sealers: Arc::new(Sealers {
-                keys,
-                idle: Mutex::default(),
-                known: Mutex::default(),
-                index: OnceLock::new(),
-                lost: LostStripes::default(),
-                level: OnceLock::new(),
-            }),
+            sealers: Arc::new(Sealers::new(keys)),
             board: Arc::default(),
             budget: Arc::new(Semaphore::new(UNDER_WAY / UNIT)),
             turns: Arc::new(Semaphore::new(STRIPES)),
             tasks: JoinSet::new(),
             reported: 0,
             allowance: Allowance::Unknown,
+            has_grace: false,
+            beside: Arc::default(),
             recording: Recording::Off,
             source: Source::Cluster,
             destination: Arc::new(destination),
@@ -241,6 +242,14 @@ impl Upload {
 
     pub(in crate::session) fn lost(&self) -> &LostStripes {
         &self.sealers.lost
+    }
+
+    pub(super) fn signer(&self) -> pack::Writer {
+        self.writer.clone()
+    }
+
+    pub(super) fn unplaced_beside(&self) -> Unplaced {
+        self.beside.clone()
     }
 
     pub(super) fn preparer(&self) -> Preparer {
@@ -461,16 +470,18 @@ impl Upload {
     }
 
     /// Charges `bytes` to the quota, or fails if they do not fit.
-    async fn make_room(&mut self, bytes: u64) -> Result<(), SessionError> {
+    pub(super) async fn make_room(&mut self, bytes: u64) -> Result<(), SessionError> {
         if self.allowance.take(bytes) {
             return Ok(());
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         let Destination { cluster, keys, .. } = &*self.destination;
-        self.allowance = Allowance::ask(cluster, keys.vault(), self.data.scheme, self.data.packer.open_len()).await;
+        let (scheme, open) = (self.data.scheme, self.data.packer.open_len() + self.beside.load(Ordering::Relaxed));
+        self.allowance = Allowance::ask(cluster, keys.vault(), scheme, open).await;
         if !self.allowance.take(bytes)
             && let Allowance::Left(_, quota) = self.allowance
+            && !(self.has_grace && open as u64 + bytes <= quota.room_with_grace(scheme))
         {
             return Err(SessionError::OverQuota(quota));
         }
@@ -608,7 +619,7 @@ impl Upload {
         let sweep = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.cluster.put(&header, shards, sweep, true).await.map_err(SessionError::Put)?;
+        self.destination.cluster.put(&header, shards, sweep, true, &|| ()).await.map_err(SessionError::Put)?;
         Ok(header.id())
     }
 
@@ -637,7 +648,7 @@ impl Upload {
 }
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
-fn full_at(scheme: Scheme) -> usize {
+pub(super) fn full_at(scheme: Scheme) -> usize {
     let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, DATA_LIMIT);
     // A length that needs no padding.
     most - most % (most.next_power_of_two() / 16)
@@ -658,7 +669,8 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
         fates.coded.insert(coded.sequence, coded.header.id());
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
-    let Placed { nodes, losses_survived, degraded } = destination.put(&coded.header, &coded.shards, sweep).await?;
+    let Placed { nodes, losses_survived, degraded } =
+        destination.put(&coded.header, &coded.shards, sweep, &|| ()).await?;
     record(coded).await?;
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);

@@ -6,7 +6,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::desk::{ObjectError, Turn};
+use super::desk::Turn;
+use super::error::ObjectError;
 use super::incoming::Uploaded;
 use crate::session::SessionError;
 use crate::vault::entry::{Entry, Kind};

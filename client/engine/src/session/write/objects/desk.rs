@@ -7,11 +7,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use potluck_proto::head::Causality;
-use potluck_proto::human::rough;
 use potluck_proto::id::Digest;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::bulk::Bulk;
+use super::error::ObjectError;
 use crate::cluster::Stale;
 use crate::session::history::merging::Joined;
 use crate::session::history::state::Heads;
@@ -19,9 +20,8 @@ use crate::session::write::footing::Footing;
 use crate::session::write::sealers::Preparer;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, Session, SessionError};
-use crate::vault::VaultError;
 
-/// How long a caller waits for its turn, behind uploads on a slow line.
+/// How long a caller waits for its turn, behind many small files on a slow line.
 const TURN_WAIT: Duration = Duration::from_secs(1800);
 
 /// How long replicas may take to agree, and how often they are asked meanwhile.
@@ -36,53 +36,12 @@ const SWEEP_WAIT: Duration = Duration::from_secs(45);
 const REST: Duration = Duration::from_secs(3);
 const AGE: Duration = Duration::from_secs(600);
 
-/// Why a read or a change has failed.
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum ObjectError {
-    /// The session has failed, perhaps for many callers.
-    #[error(transparent)]
-    Session(Arc<SessionError>),
-    /// The state lacks an acknowledged commit.
-    #[error("another device's last change cannot be read now: try again when more nodes are up")]
-    Incomplete,
-    /// The writer that had this upload's first bytes has failed, or no turn came.
-    #[error("storing was interrupted, and this file is not stored: send it again")]
-    Interrupted,
-    /// A file was refused before its upload.
-    #[error(
-        "the file has {}, and the vault's share or quota has room for {}. Remove files, then run 'potluck prune' (with \
-         --now if the vault is locked)", rough(*size), rough(*left)
-    )]
-    NoRoom {
-        /// Its bytes.
-        size: u64,
-        /// The bytes that fit.
-        left: u64,
-    },
-    /// The change exceeds a limit.
-    #[error("{0}. Nothing was changed")]
-    TooMuch(&'static str),
-}
-
-impl From<SessionError> for ObjectError {
-    fn from(error: SessionError) -> Self {
-        Self::Session(Arc::new(error))
-    }
-}
-
-impl From<VaultError> for ObjectError {
-    fn from(error: VaultError) -> Self {
-        SessionError::from(error).into()
-    }
-}
-
 /// Ties an upload to a writer, whose open stripes it points into, and to the sweep that those outlive.
 pub(super) struct Lease {
     pub(super) preparer: Preparer,
     sweep: (u64, Digest),
-    /// One for each writer. It says why that one has ended.
-    fate: Arc<std::sync::OnceLock<ObjectError>>,
+    /// One for each writer.
+    pub(super) bulk: Arc<Bulk>,
 }
 
 /// A writer, from its start to its failure or rest.
@@ -135,7 +94,7 @@ impl Desk {
 
     pub(super) async fn lease(self: &Arc<Self>) -> Result<Arc<Lease>, ObjectError> {
         let newest = self.lease.lock().upgrade();
-        match newest.filter(|lease| lease.fate.get().is_none()) {
+        match newest.filter(|lease| lease.bulk.fate.get().is_none()) {
             Some(lease) => Ok(lease),
             None => Ok(self.turn(false).await?.shift.lease.clone()),
         }
@@ -146,8 +105,8 @@ impl Desk {
         self.session.may_change()?;
         let (asked, desk) = (Instant::now(), self.clone());
         let place = timeout(TURN_WAIT, self.shift.clone().lock_owned()).await;
-        let mut place = place.map_err(|_| ObjectError::Interrupted)?;
-        place.take_if(|shift| shift.lease.fate.get().is_some());
+        let mut place = place.map_err(|_| ObjectError::Busy)?;
+        place.take_if(|shift| shift.lease.bulk.fate.get().is_some());
         if place.as_ref().is_none_or(|shift| reads && shift.waiting.is_empty()) {
             if let Some((_, why)) = self.refusal.lock().as_ref().filter(|(at, _)| *at > asked) {
                 return Err(why.clone());
@@ -159,7 +118,7 @@ impl Desk {
             place = ready.await.map_err(|_| ObjectError::Interrupted)??;
         }
         let mut shift = OwnedMutexGuard::try_map(place, Option::as_mut).map_err(|_| ObjectError::Interrupted)?;
-        shift.used = Instant::now();
+        (shift.used, shift.writer.upload.has_grace) = (Instant::now(), false);
         Ok(Turn { desk: self.clone(), shift })
     }
 
@@ -172,8 +131,9 @@ impl Desk {
             Some(shift) => shift,
             None => {
                 let (writer, now) = (self.session.writer_within(SETTLE_WAIT).await?, Instant::now());
-                let lease = Lease { preparer: writer.preparer(), sweep: writer.joined.sweep, fate: Arc::default() };
-                tokio::spawn(retire(Arc::downgrade(self), Arc::downgrade(&lease.fate)));
+                let bulk = Bulk::beside(&self.session, &writer.upload);
+                let lease = Lease { preparer: writer.preparer(), sweep: writer.joined.sweep, bulk };
+                tokio::spawn(retire(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));
                 place.insert(Shift { writer, lease: Arc::new(lease), waiting: Vec::new(), begun: now, used: now })
             }
         };
@@ -199,7 +159,8 @@ impl Desk {
         if sweep != lease.sweep {
             writer.upload.name_sweep(sweep.0);
             writer.upload.forget_chunks();
-            *lease = Arc::new(Lease { preparer: writer.preparer(), sweep, fate: lease.fate.clone() });
+            lease.bulk.follow_sweep(sweep.0);
+            *lease = Arc::new(Lease { preparer: writer.preparer(), sweep, bulk: lease.bulk.clone() });
         }
         *self.lease.lock() = Arc::downgrade(lease);
     }
@@ -207,6 +168,10 @@ impl Desk {
     async fn commit(self: Arc<Self>) {
         let mut place = self.shift.lock().await;
         let Some(shift) = place.as_mut().filter(|shift| !shift.waiting.is_empty()) else { return };
+        // A caller who has been told of that failure may have changes here.
+        if let Some(error) = shift.lease.bulk.fate.get() {
+            return shift.waiting.drain(..).for_each(|told| _ = told.send(Err(error.clone())));
+        }
         let committed = shift.writer.checkpoint(&Progress::default()).await;
         match committed {
             Ok(committed) => {
@@ -227,8 +192,8 @@ impl Desk {
     /// Whether nobody needs the writer. If so, nobody gets a lease on it any more.
     fn releases(&self, shift: &Shift) -> bool {
         let mut newest = self.lease.lock();
-        let is_leased = Arc::strong_count(&shift.lease) > 1 || Arc::strong_count(&shift.lease.fate) > 1;
-        let is_free = shift.lease.fate.get().is_some() || (!is_leased && shift.waiting.is_empty());
+        let is_leased = Arc::strong_count(&shift.lease) > 1 || Arc::strong_count(&shift.lease.bulk) > 1;
+        let is_free = shift.lease.bulk.fate.get().is_some() || (!is_leased && shift.waiting.is_empty());
         if is_free {
             *newest = Weak::new();
         }
@@ -236,9 +201,9 @@ impl Desk {
     }
 }
 
-/// Drops the writer with this `fate` once it has rested.
-async fn retire(desk: Weak<Desk>, fate: Weak<std::sync::OnceLock<ObjectError>>) {
-    while fate.strong_count() > 0 {
+/// Drops the writer with this `bulk` once it has rested.
+async fn retire(desk: Weak<Desk>, bulk: Weak<Bulk>) {
+    while bulk.strong_count() > 0 {
         sleep(REST).await;
         let Some(desk) = desk.upgrade() else { return };
         desk.shift.lock().await.take_if(|shift| shift.used.elapsed() >= REST && desk.releases(shift));
@@ -255,16 +220,16 @@ impl Shift {
     }
 
     fn fail(&mut self, error: SessionError) -> ObjectError {
-        let error = self.lease.fate.get_or_init(|| error.into()).clone();
+        let error = self.lease.bulk.fate.get_or_init(|| error.into()).clone();
         self.waiting.drain(..).for_each(|told| _ = told.send(Err(error.clone())));
         error
     }
 
     /// Fails unless this writer has given the lease. Returns whether a prune has come since.
     pub(super) fn honours(&self, lease: &Lease) -> Result<bool, ObjectError> {
-        match Arc::ptr_eq(&lease.fate, &self.lease.fate) {
+        match Arc::ptr_eq(&lease.bulk, &self.lease.bulk) {
             true => Ok(lease.sweep != self.writer.joined.sweep),
-            false => Err(lease.fate.get().cloned().unwrap_or(ObjectError::Interrupted)),
+            false => Err(lease.bulk.fate.get().cloned().unwrap_or(ObjectError::Interrupted)),
         }
     }
 }
@@ -273,7 +238,7 @@ impl Turn {
     /// Asks for a commit. It begins after this turn.
     pub(super) fn order_commit(&mut self) -> oneshot::Receiver<Result<(), ObjectError>> {
         let (told, outcome) = oneshot::channel();
-        match self.shift.lease.fate.get() {
+        match self.shift.lease.bulk.fate.get() {
             Some(error) => _ = told.send(Err(error.clone())),
             None => self.shift.waiting.push(told),
         }

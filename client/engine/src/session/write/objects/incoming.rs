@@ -7,7 +7,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::desk::{Desk, Lease, ObjectError, Shift};
+use super::bulk::Shipment;
+use super::desk::{Desk, Lease, Shift};
+use super::error::ObjectError;
 use crate::session::write::intake::Named;
 use crate::session::write::sealers::{Prepared, Sealed};
 use crate::session::{Progress, SessionError, Stored};
@@ -26,8 +28,11 @@ const ROOM_WAIT: Duration = Duration::from_secs(3600);
 pub struct Incoming {
     desk: Arc<Desk>,
     large: Arc<Semaphore>,
+    /// Only a large file has these two.
     room: Option<OwnedSemaphorePermit>,
+    shipment: Option<Shipment>,
     lease: Option<Arc<Lease>>,
+    has_grace: bool,
     uncut: Vec<u8>,
     file: ContentBuilder,
 }
@@ -35,13 +40,18 @@ pub struct Incoming {
 /// A whole file without a name: see [`super::Change::take`].
 pub struct Uploaded {
     rest: Incoming,
-    /// The chunks that are not packed yet. They need no turn of their own.
+    /// The chunk of a small file. It goes with the commit.
     last: Vec<Sealed>,
 }
 
 impl Incoming {
     pub(super) fn new(desk: Arc<Desk>, large: Arc<Semaphore>) -> Self {
-        Self { desk, large, room: None, lease: None, uncut: Vec::new(), file: ContentBuilder::new() }
+        let (room, shipment, lease, uncut, file) = Default::default();
+        Self { desk, large, room, shipment, lease, has_grace: false, uncut, file }
+    }
+
+    pub(super) fn with_grace(self) -> Self {
+        Self { has_grace: true, ..self }
     }
 
     /// Adds bytes. It waits while the line is busy.
@@ -49,25 +59,27 @@ impl Incoming {
         Box::pin(async move {
             if self.room.is_none() && self.uncut.len() + bytes.len() > CHUNK_MIN {
                 let room = tokio::time::timeout(ROOM_WAIT, self.large.clone().acquire_owned()).await;
-                self.room = Some(room.ok().and_then(Result::ok).ok_or(ObjectError::Interrupted)?);
+                self.room = Some(room.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
                 self.uncut.reserve_exact(GATHERED - self.uncut.len());
             }
             while let Some(part) = bytes.split_off(..GATHERED - self.uncut.len()) {
                 self.uncut.extend_from_slice(part);
                 let chunks = self.seal(false).await?;
-                let mut turn = self.desk.turn(false).await?;
-                Box::pin(self.pack(&mut turn.shift, chunks)).await?;
+                Box::pin(self.ship(chunks)).await?;
             }
             self.uncut.extend_from_slice(bytes);
             Ok(())
         })
     }
 
-    /// Ends the file.
+    /// Ends the file. A large one is on the nodes' disks then.
     pub fn finish(mut self) -> BoxFuture<'static, Result<Uploaded, ObjectError>> {
         Box::pin(async move {
-            let last = if self.inline().is_some() { Vec::new() } else { self.seal(true).await? };
+            let mut last = if self.inline().is_some() { Vec::new() } else { self.seal(true).await? };
             self.uncut.shrink_to_fit();
+            if self.room.is_some() {
+                Box::pin(self.ship(std::mem::take(&mut last))).await?.deliver().await?;
+            }
             Ok(Uploaded { rest: self, last })
         })
     }
@@ -82,8 +94,9 @@ impl Incoming {
             Some(lease) => lease,
             None => self.lease.insert(self.desk.lease().await?),
         };
-        let (sealers, mut uncut) = (lease.preparer.sealers.clone(), std::mem::take(&mut self.uncut));
-        let sealed = lease.preparer.executor.run_on(uncut.len(), move || {
+        let preparer = if self.room.is_some() { &lease.bulk.preparer } else { &lease.preparer };
+        let (sealers, mut uncut) = (preparer.sealers.clone(), std::mem::take(&mut self.uncut));
+        let sealed = preparer.executor.run_on(uncut.len(), move || {
             let (chunker, mut chunks, mut from) = (Chunker::new(sealers.keys.chunking_seed()), Vec::new(), 0);
             while let Some(len) = first.take().or_else(|| chunker.cut(&uncut[from..], is_last)) {
                 let plain = Bytes::copy_from_slice(&uncut[from..from + len]);
@@ -98,13 +111,39 @@ impl Incoming {
         Ok(chunks.map_err(VaultError::from)?)
     }
 
-    /// Returns whether a prune has come since the file began.
-    async fn pack(&mut self, shift: &mut Shift, chunks: Vec<Sealed>) -> Result<bool, ObjectError> {
+    /// Hands the next chunks of a large file to the line. It needs the writer only for moments.
+    async fn ship(&mut self, chunks: Vec<Sealed>) -> Result<&Shipment, ObjectError> {
+        let bulk = self.lease.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
+        self.shipment.get_or_insert_with(|| Shipment::new(bulk.clone())).queue().await?;
+        let new = chunks.iter().map(|chunk| if let Sealed::New(new) = chunk { new.stored_len() as u64 } else { 0 });
+        let new = new.sum();
+        loop {
+            // A stripe under way counts here, and in part on the nodes too.
+            let was_sending = bulk.is_sending();
+            match self.charge(new).await {
+                Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.settle().await?,
+                charged => break charged?,
+            }
+        }
+        let shipment = self.shipment.as_mut().ok_or(ObjectError::Interrupted)?;
+        shipment.pack(chunks).await?;
+        Ok(shipment)
+    }
+
+    async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
+        let shift = &mut self.desk.turn(false).await?.shift;
+        self.catch_up(shift).await?;
+        let charged = shift.writer.upload.make_room(bytes).await;
+        shift.judge(charged)
+    }
+
+    /// Gets the writer ready for this file, and lists the chunks that are placed by now. Returns whether a prune has
+    /// come since the file began.
+    async fn catch_up(&mut self, shift: &mut Shift) -> Result<bool, ObjectError> {
         let is_swept = shift.honours(self.lease.as_ref().ok_or(ObjectError::Interrupted)?)?;
-        for chunk in chunks {
-            let packed = shift.writer.upload.pack_new(chunk, &mut Stored::default(), &Progress::default()).await;
-            let packed = shift.judge(packed)?;
-            let listed = self.file.push_ref(&mut shift.writer.upload, packed).await;
+        shift.writer.upload.has_grace = self.has_grace;
+        for chunk in self.shipment.as_mut().map(Shipment::placed).unwrap_or_default() {
+            let listed = self.file.push_ref(&mut shift.writer.upload, chunk).await;
             shift.judge(listed)?;
         }
         Ok(is_swept)
@@ -121,13 +160,20 @@ impl Uploaded {
     pub(super) async fn into_entry(self, shift: &mut Shift) -> Result<Entry, ObjectError> {
         let Self { mut rest, last } = self;
         if let Some(entry) = rest.inline() {
+            shift.writer.upload.has_grace = rest.has_grace;
             let source = Prepared::<std::io::Cursor<Bytes>>::Inline(entry);
             let counted = shift.writer.upload.file(source, None, &Progress::default()).await;
             return Ok(shift.judge(counted)?.0);
         }
         // The prune has condemned the first stripes, which no tree named. The commit then has them held.
-        let is_swept = Box::pin(rest.pack(shift, last)).await?;
+        let is_swept = Box::pin(rest.catch_up(shift)).await?;
         shift.writer.joined.mixed |= is_swept;
+        for chunk in last {
+            let packed = shift.writer.upload.pack_new(chunk, &mut Stored::default(), &Progress::default()).await;
+            let packed = shift.judge(packed)?;
+            let listed = rest.file.push_ref(&mut shift.writer.upload, packed).await;
+            shift.judge(listed)?;
+        }
         let finished = rest.file.finish(&mut shift.writer.upload).await;
         let (size, content) = shift.judge(finished)?;
         Ok(Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) })

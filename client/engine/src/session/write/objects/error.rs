@@ -1,0 +1,52 @@
+//! Why a read or a change of the object store fails.
+
+use std::sync::Arc;
+
+use potluck_proto::human::rough;
+
+use crate::session::SessionError;
+use crate::vault::VaultError;
+
+/// Why a read or a change has failed.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum ObjectError {
+    /// The session has failed, perhaps for many callers.
+    #[error(transparent)]
+    Session(Arc<SessionError>),
+    /// The state lacks an acknowledged commit.
+    #[error("another device's last change cannot be read now: try again when more nodes are up")]
+    Incomplete,
+    /// The writer that had this upload's first bytes has failed.
+    #[error("storing was interrupted, and this file is not stored: send it again")]
+    Interrupted,
+    /// No turn came, as other uploads have the line.
+    #[error("too many uploads wait for the line, and this file is not stored: send fewer at once")]
+    Busy,
+    /// A file was refused before its upload.
+    #[error(
+        "the file has {}, and the vault's share or quota has room for {}. Remove files, then run 'potluck prune' (with \
+         --now if the vault is locked)", rough(*size), rough(*left)
+    )]
+    NoRoom {
+        /// Its bytes.
+        size: u64,
+        /// The bytes that fit.
+        left: u64,
+    },
+    /// The change exceeds a limit.
+    #[error("{0}. Nothing was changed")]
+    TooMuch(&'static str),
+}
+
+impl From<SessionError> for ObjectError {
+    fn from(error: SessionError) -> Self {
+        Self::Session(Arc::new(error))
+    }
+}
+
+impl From<VaultError> for ObjectError {
+    fn from(error: VaultError) -> Self {
+        SessionError::from(error).into()
+    }
+}
