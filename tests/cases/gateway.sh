@@ -210,22 +210,24 @@ case_tls_keeps_its_certificate() {
     crash
     serve --tls
     gets 400 PROPFIND "${dav/https/http}/"
-    cp "$trusted" given.crt
+    cp "$trusted" installed.crt
+    cp keys/default/gateway-shown.crt given.crt
     cp keys/default/gateway.key given.key
     eventually grep -F "$(openssl x509 -in given.crt -noout -sha256 -fingerprint | cut -d= -f2)" served
     ends 0 potluck backup keys
     says "gateway-keys.json holds a gateway's key"
     says "gateway.key holds a gateway's key"
+    says "gateway-authority.key holds a gateway's key"
     crash
     serve --tls
-    cmp given.crt "$trusted"
+    cmp given.crt keys/default/gateway-shown.crt
     crash
     serve --tls --tls-name nas.invalid
     grep 'give it to every client' gateway.log
     gets 207 PROPFIND https://nas.invalid:4852/ --resolve "nas.invalid:4852:$loopback"
     crash
     serve --tls-cert given.crt --tls-key given.key
-    trusted=given.crt gets 207 PROPFIND "$dav/"
+    trusted=installed.crt gets 207 PROPFIND "$dav/"
 }
 
 case_odd_folders_harm_nothing() {

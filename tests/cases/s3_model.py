@@ -81,6 +81,11 @@ def upload_in_parts(key, source):
     assert done["ETag"] == f'"{hashlib.md5(b"".join(sums[n].digest() for n in numbers)).hexdigest()}-{len(numbers)}"'
     model[key] = b"".join(parts[number] for number in numbers)
     assert s3.get_object(**BOX, Key=key, PartNumber=2)["Body"].read() == parts[numbers[1]]
+    asked = {"ObjectAttributes": ["ETag", "ObjectSize", "ObjectParts"], "PartNumberMarker": 1, "MaxParts": 1}
+    told = s3.get_object_attributes(**BOX, Key=key, **asked)
+    assert (told["ETag"].strip('"'), told["ObjectSize"]) == (done["ETag"].strip('"'), len(model[key]))
+    assert told["ObjectParts"]["Parts"] == [{"PartNumber": 2, "Size": len(parts[numbers[1]])}], told
+    assert told["ObjectParts"]["IsTruncated"] == (len(numbers) > 2), told
     assert "Uploads" not in s3.list_multipart_uploads(**BOX)
 
 

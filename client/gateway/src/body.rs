@@ -1,19 +1,22 @@
 //! The bodies of requests and answers: their pace, their ranges, and failures in the middle.
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream};
-use axum::http::{HeaderMap, header};
+use axum::body::{Body, BodyDataStream, HttpBody};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use prometheus::IntCounter;
 use s3s::S3ErrorCode;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::fault::{Fault, Outcome};
 
@@ -27,18 +30,71 @@ const DRAIN_TIME: Duration = Duration::from_secs(30);
 /// spares them that, and only a body of this size is worth the risk.
 const SPARED: (Duration, u64) = (Duration::from_millis(500), 16 << 20);
 
+/// While a request waits for the line, so many bytes of its body are taken so often. A system wakes a blocked sender
+/// only when a third of its buffer is free.
+const SIP: (usize, Duration) = (2 << 20, Duration::from_secs(20));
+
+/// Most bytes that are taken in that way from one request, and from all.
+const AHEAD: (usize, usize) = (12 << 20, 128 << 20);
+
+/// Most bytes of an answer that are gathered to learn its length.
+const GATHERED: usize = 64 << 20;
+
 /// Bytes of a list that are gathered before its answer begins.
 pub(crate) const LIST_HEAD: usize = 1 << 20;
 
 pub(crate) type Pieces = BoxStream<'static, Outcome<Bytes>>;
 
+/// The memory for bodies that were taken before their turn.
+pub(crate) struct ReadAhead(Arc<Semaphore>);
+
+impl Default for ReadAhead {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(AHEAD.1 / SIP.0)))
+    }
+}
+
 struct Source {
     pieces: stream::Fuse<BodyDataStream>,
+    /// Pieces that were taken before their turn. The last of each sip holds its part of the memory.
+    ahead: VecDeque<(io::Result<Bytes>, Option<OwnedSemaphorePermit>)>,
+    /// When the client was last relieved of a piece.
+    taken: Instant,
     /// What is left of [`PACE`].
     left: (usize, Duration),
     /// The client may send the body without being asked.
     flows: bool,
     counter: IntCounter,
+}
+
+impl Source {
+    async fn take(&mut self) -> io::Result<Option<Bytes>> {
+        let (begun, (bytes, time)) = (Instant::now(), self.left);
+        self.flows = true;
+        let piece = timeout(time, self.pieces.try_next()).await?.map_err(io::Error::other)?;
+        let len = piece.as_ref().map_or(0, Bytes::len);
+        self.left = bytes.checked_sub(len).map_or(PACE, |bytes| (bytes, time.saturating_sub(begun.elapsed())));
+        self.counter.inc_by(len as u64);
+        self.taken = Instant::now();
+        Ok(piece)
+    }
+
+    async fn sip(&mut self, memory: &ReadAhead) {
+        let len = |piece: &io::Result<Bytes>| piece.as_ref().map_or(AHEAD.0, Bytes::len);
+        let mut held: usize = self.ahead.iter().map(|(piece, _)| len(piece)).sum();
+        let (end, mut room) = (held + SIP.0, memory.0.clone().try_acquire_owned().ok());
+        while room.is_some()
+            && held < end.min(AHEAD.0)
+            && let Some(piece) = self.take().await.transpose()
+        {
+            held += len(&piece);
+            // A piece would keep all of the connection's buffer alive.
+            self.ahead.push_back((piece.map(|piece| Bytes::copy_from_slice(&piece)), None));
+        }
+        if let Some((_, last @ None)) = self.ahead.back_mut() {
+            *last = room.take();
+        }
+    }
 }
 
 /// A request's body, shared by its reader and the server.
@@ -50,18 +106,34 @@ impl Inflow {
         let is_small =
             text(headers, "content-length").and_then(|len| len.parse().ok()).is_some_and(|len| SPARED.1 > len);
         let flows = is_small || !headers.contains_key(header::EXPECT);
-        Self(Arc::new(Mutex::new(Source { pieces: body.into_data_stream().fuse(), left: PACE, flows, counter })))
+        let (pieces, ahead, taken) = (body.into_data_stream().fuse(), VecDeque::new(), Instant::now());
+        Self(Arc::new(Mutex::new(Source { pieces, ahead, taken, left: PACE, flows, counter })))
     }
 
     async fn next(&self) -> io::Result<Option<Bytes>> {
-        let (mut source, begun) = (self.0.lock().await, Instant::now());
-        source.flows = true;
-        let (bytes, time) = source.left;
-        let piece = timeout(time, source.pieces.try_next()).await?.map_err(io::Error::other)?;
-        let len = piece.as_ref().map_or(0, Bytes::len);
-        source.left = bytes.checked_sub(len).map_or(PACE, |bytes| (bytes, time.saturating_sub(begun.elapsed())));
-        source.counter.inc_by(len as u64);
-        Ok(piece)
+        let mut source = self.0.lock().await;
+        match source.ahead.pop_front() {
+            Some((piece, _)) => piece.map(Some),
+            None => source.take().await,
+        }
+    }
+
+    /// Shows a waiting client that the gateway lives: takes a little of its body, and calls `reassure`.
+    pub(crate) async fn keep_alive(
+        &self,
+        memory: &ReadAhead,
+        mut reassure: impl FnMut(),
+        is_admitted: impl Fn() -> bool,
+    ) -> Infallible {
+        loop {
+            sleep(SIP.1).await;
+            // Whoever holds it waits for the client.
+            let Some(mut source) = self.0.try_lock().ok().filter(|_| is_admitted()) else { continue };
+            if source.taken.elapsed() >= SIP.1 / 2 {
+                reassure();
+                source.sip(memory).await;
+            }
+        }
     }
 
     pub(crate) fn body(&self) -> Body {
@@ -94,6 +166,18 @@ pub(crate) async fn primed(pieces: Pieces, least: usize) -> Outcome<Body> {
     Ok(Body::from_stream(stream::iter([Ok(head.into())]).chain(pieces)))
 }
 
+/// Gives an answer a length. Without one, HTTP/1.0 cannot tell a list that was cut off from a whole one.
+pub(crate) async fn with_length(response: Response) -> Outcome<Response> {
+    if response.headers().contains_key(header::CONTENT_LENGTH) || response.body().size_hint().exact().is_some() {
+        return Ok(response);
+    }
+    let (head, body) = response.into_parts();
+    let body = primed(body.into_data_stream().map_err(Fault::later).boxed(), GATHERED).await?;
+    let why = "this answer is too long for HTTP/1.0. With nginx, set 'proxy_http_version 1.1'";
+    body.size_hint().exact().ok_or_else(|| Fault::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, why))?;
+    Ok(Response::from_parts(head, body))
+}
+
 /// A header that is text.
 pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     str::from_utf8(headers.get(name)?.as_bytes()).ok()
@@ -117,7 +201,7 @@ mod tests {
 
     async fn received(bytes_a_second: usize) -> Result<usize, axum::Error> {
         let pieces = stream::iter(0..1000).then(move |_| async move {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
             io::Result::Ok(vec![0; bytes_a_second])
         });
         let inflow = Inflow::new(Body::from_stream(pieces), &HeaderMap::new(), IntCounter::new("n", "n").unwrap());

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use potluck_engine::session::objects::{Change, Incoming, Objects};
+use potluck_engine::session::objects::{Change, Incoming, Objects, Uploaded};
 use potluck_engine::vault::path;
 use potluck_engine::{Entry, Kind, Reader};
 use tokio::sync::Semaphore;
@@ -56,6 +56,17 @@ pub(crate) fn modified(entry: &Entry) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(entry.mtime_ns / 1_000_000_000).unwrap_or(0))
 }
 
+/// Whether a name is one that restic gives its files.
+pub(crate) fn is_hash(name: &[u8]) -> bool {
+    name.len() == 64 && name.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Whether a path looks like one of restic's files of this kind, by whichever protocol it comes.
+fn is_restics(path: &[u8], kind: &str) -> bool {
+    let mut names = path.rsplit(|byte| *byte == b'/');
+    names.next().is_some_and(is_hash) && names.next() == Some(kind.as_bytes())
+}
+
 /// Somebody who has shown a key.
 #[derive(Clone)]
 pub(crate) struct Caller {
@@ -84,8 +95,13 @@ impl Caller {
         }
     }
 
-    pub(crate) async fn upload(&self, size: Option<u64>) -> Outcome<Incoming> {
+    /// Begins the upload of a file with this path.
+    pub(crate) async fn upload(&self, path: &[u8], size: Option<u64>) -> Outcome<Incoming> {
         self.needs(Rights::AppendOnly)?;
+        // restic can make room only by writing these first.
+        if is_restics(path, "locks") || is_restics(path, "index") {
+            return Ok(self.objects().upload_with_grace());
+        }
         self.objects().make_sure_of(size.unwrap_or(0)).await?;
         Ok(self.objects().upload())
     }
@@ -93,6 +109,19 @@ impl Caller {
     pub(crate) async fn change(&self) -> Outcome<Change> {
         self.needs(Rights::AppendOnly)?;
         Ok(self.objects().change().await?)
+    }
+
+    /// The entry of an uploaded file. Even a restore takes a lock, so a vault that is full beyond all grace must too.
+    pub(crate) async fn take(&self, change: &mut Change, path: &[u8], file: Uploaded) -> Outcome<Entry> {
+        match file.inline().filter(|_| is_restics(path, "locks")) {
+            Some(entry) => Ok(entry),
+            None => Ok(change.take(file).await?),
+        }
+    }
+
+    /// A backup that only adds must still give up its lock.
+    pub(crate) fn may_remove(&self, path: &[u8]) -> Outcome {
+        self.needs(if is_restics(path, "locks") { Rights::AppendOnly } else { Rights::ReadWrite })
     }
 
     /// Puts an entry. A key that only adds may repeat itself, and fill an empty file, as Finder does.
@@ -108,7 +137,7 @@ impl Caller {
     }
 
     pub(crate) fn remove(&self, change: &mut Change, key: Bytes) -> Outcome {
-        self.needs(Rights::ReadWrite)?;
+        self.may_remove(&key)?;
         Ok(change.remove(key)?)
     }
 

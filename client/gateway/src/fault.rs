@@ -87,6 +87,7 @@ impl From<ObjectError> for Fault {
                 _ => Self::later(&error),
             },
             ObjectError::NoRoom { .. } => full(),
+            ObjectError::Busy => Self::s3(S3ErrorCode::SlowDown, &error),
             ObjectError::TooMuch(_) => Self::bad(&error),
             _ => Self::later(&error),
         };

@@ -6,6 +6,7 @@
 mod body;
 mod caller;
 mod fault;
+mod interim;
 mod keys;
 mod metrics;
 mod restic;

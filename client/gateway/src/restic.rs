@@ -13,7 +13,7 @@ use potluck_engine::vault::path;
 use potluck_engine::{Kind, Reader};
 
 use crate::body::{self, LIST_HEAD, broken, primed};
-use crate::caller::Caller;
+use crate::caller::{Caller, is_hash};
 use crate::fault::{Fault, Outcome};
 
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
@@ -33,10 +33,6 @@ enum Target<'a> {
     List(&'a str),
     /// With its kind and its name.
     Blob(&'a str, &'a str),
-}
-
-fn is_hash(name: &[u8]) -> bool {
-    name.len() == 64 && name.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Splits a path into its repository, which is empty or ends in a slash, and the rest.
@@ -83,11 +79,7 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> Outcome<Response
         (Method::POST, _) => save(&caller, key, target, &head.headers, body).await?,
         (Method::DELETE, _) => {
             let mut change = caller.change().await?;
-            let removed = match target {
-                // A backup that only adds must still give up its lock.
-                Target::Blob("locks", _) => change.remove(key).map_err(Fault::from),
-                _ => caller.remove(&mut change, key),
-            };
+            let removed = caller.remove(&mut change, key);
             change.end(removed).await?;
         }
         _ => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
@@ -105,7 +97,7 @@ async fn create(caller: &Caller, repository: &[u8]) -> Outcome {
 
 async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderMap, body: Body) -> Outcome {
     let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
-    let (mut file, mut pieces) = (caller.upload(size).await?, body.into_data_stream());
+    let (mut file, mut pieces) = (caller.upload(&key, size).await?, body.into_data_stream());
     let (mut hash, mut size) = (Context::new(&SHA256), 0);
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
         size += piece.len() as u64;
@@ -120,11 +112,7 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderM
     }
     let (file, mut change) = (file.finish().await?, caller.change().await?);
     let saved = async {
-        let entry = caller.store.stamped(match (target, file.inline()) {
-            // Even a restore takes a lock, so a full vault must too.
-            (Target::Blob("locks", _), Some(entry)) => entry,
-            _ => change.take(file).await?,
-        });
+        let entry = caller.store.stamped(caller.take(&mut change, &key, file).await?);
         let differs = |old| !caller.objects().session().same_content(&old, &entry);
         if target == Target::Config && change.get(&key).await?.is_some_and(differs) {
             return Err(Fault::denied("there is a repository here already"));

@@ -1,5 +1,6 @@
 //! S3, through the crate s3s, which reads the requests and checks their signatures. Buckets are folders.
 
+mod attributes;
 mod bucket;
 mod chunks;
 mod front;
@@ -10,12 +11,12 @@ mod object;
 mod operations;
 mod sums;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::{StatusCode, header};
+use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -24,6 +25,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
 pub(crate) use self::multipart::clear_abandoned;
+use self::sums::Unsized;
 use crate::caller::Caller;
 use crate::fault::{Fault, Outcome};
 use crate::keys::{Key, Keys};
@@ -48,12 +50,26 @@ impl Service {
 
     pub(crate) async fn answer(&self, request: Request, admit: Admit) -> Outcome<Response> {
         let (mut head, body) = request.into_parts();
+        let refuse = |fault| Ok(S3Error::from(fault).to_http_response().map_err(Fault::later)?.map(Body::new));
         if let Err(fault) = front::check(&head) {
-            return Ok(S3Error::from(fault).to_http_response().map_err(Fault::later)?.map(Body::new));
+            return refuse(fault);
         }
+        let in_body = Arc::new(OnceLock::new());
         head.extensions.insert(admit);
-        let body = s3s::Body::http_body_unsync(chunks::bounded(&head.headers, body));
+        let body = match head.method {
+            Method::POST if !body.is_end_stream() => {
+                s3s::Body::http_body_unsync(front::without_cdata(body, in_body.clone()))
+            }
+            Method::PUT if Unsized::fits(&head) => {
+                head.extensions.insert(Unsized::new(body));
+                s3s::Body::empty()
+            }
+            _ => s3s::Body::http_body_unsync(chunks::bounded(&head.headers, body)),
+        };
         let response = self.0.call(Request::from_parts(head, body)).await;
+        if let Some(fault) = in_body.get() {
+            return refuse(fault.clone());
+        }
         let mut response = response.map_err(|error| Fault::bad(s3s::StdError::from(error)))?;
         if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;

@@ -25,9 +25,10 @@ use potluck_web::{Bounded, Limits, Line};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::body::Inflow;
+use crate::body::{self, Inflow, ReadAhead};
 use crate::caller::{Caller, Store};
 use crate::fault::{Fault, Outcome};
+use crate::interim::Interim;
 use crate::keys::{Key, Keys, Rights, is_same};
 use crate::metrics::Metrics;
 use crate::settings::{Protocol, Settings, SetupError, url};
@@ -99,6 +100,7 @@ struct Gateway {
     metrics: Metrics,
     s3: s3::Service,
     webdav: Arc<webdav::Shared>,
+    ahead: ReadAhead,
 }
 
 /// Answers until it is dropped. That may be at any time, as nothing is acknowledged before it is stored.
@@ -106,7 +108,8 @@ pub async fn serve(session: Session, doors: Doors) -> Result<Infallible, prometh
     let (keys, store) = (Keys::of(session.folder()), Store::new(Objects::new(session)));
     let metrics = Metrics::new(doors.open.iter().map(|(door, _)| door.protocol))?;
     let s3 = s3::Service::new(keys.clone());
-    let gateway = Arc::new(Gateway { store, keys, most: doors.most, metrics, s3, webdav: Arc::default() });
+    let (webdav, ahead) = Default::default();
+    let gateway = Arc::new(Gateway { store, keys, most: doors.most, metrics, s3, webdav, ahead });
     let listening = join_all(doors.open.into_iter().map(|(door, listener)| gateway.listen(door, listener)));
     Ok(tokio::join!(listening, Box::pin(s3::clear_abandoned(&gateway.store))).1)
 }
@@ -117,20 +120,27 @@ impl Gateway {
         http.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(BUFFER);
         loop {
             let (connection, address) = listener.accept().await;
-            let (gateway, line) = (self.clone(), connection.line(address));
+            let (gateway, line, interim) = (self.clone(), connection.line(address), Interim::default());
+            let stream = TokioIo::new(interim.on(connection.with_patience(STALL)));
             let service = service_fn(move |request: Request<_>| {
-                Box::pin(gateway.clone().answer(door, line.clone(), request.map(Body::new)))
+                Box::pin(gateway.clone().answer(door, (line.clone(), interim.clone()), request.map(Body::new)))
             });
-            connections.spawn(http.serve_connection(TokioIo::new(connection.with_patience(STALL)), service));
+            connections.spawn(http.serve_connection(stream, service));
             while connections.try_join_next().is_some() {}
         }
     }
 
-    async fn answer(self: Arc<Self>, door: Door, line: Line, request: Request) -> Result<Response, Infallible> {
+    async fn answer(
+        self: Arc<Self>,
+        door: Door,
+        (line, interim): (Line, Interim),
+        request: Request,
+    ) -> Result<Response, Infallible> {
         let (begun, work, (head, body)) = (Instant::now(), line.work(), request.into_parts());
         let [received, sent] =
             ["in", "out"].map(|way| self.metrics.bytes.with_label_values(&[door.protocol.name(), way]));
         let (is_empty, inflow) = (body.is_end_stream(), Inflow::new(body, &head.headers, received));
+        let (version, reassure) = (head.version, interim.sender(&head));
         let request = Request::from_parts(head, if is_empty { Body::empty() } else { inflow.body() });
         let (is_admitted, is_encrypted) = (Arc::new(AtomicBool::new(false)), line.caller().encrypted);
         let (admitted, store, most) = (is_admitted.clone(), self.store.clone(), self.most);
@@ -139,11 +149,18 @@ impl Gateway {
             admitted.store(true, Ordering::Relaxed);
             Caller { store: store.clone(), key: Key { rights: key.rights.min(most), ..key } }
         });
-        let mut response = match request.version() {
-            _ if door.has_tls && !is_encrypted => Fault::bad("this port speaks only https://").into_response(),
-            // There, a list that is cut off would look whole.
-            Version::HTTP_10 => Fault::new(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "use HTTP/1.1").into_response(),
-            _ => self.route(door.protocol, request, admit).await.into_response(),
+        let answering = async {
+            if door.has_tls && !is_encrypted {
+                return Err(Fault::bad("this port speaks only https://"));
+            }
+            let response = self.route(door.protocol, request, admit).await?;
+            if version == Version::HTTP_10 { body::with_length(response).await } else { Ok(response) }
+        };
+        let waiting = inflow.keep_alive(&self.ahead, reassure, || is_admitted.load(Ordering::Relaxed));
+        let mut response = tokio::select! {
+            biased;
+            response = answering => response.into_response(),
+            never = waiting => match never {},
         };
         let (status, headers) = (response.status(), response.headers_mut());
         let mut set = |name, value| _ = headers.insert(name, HeaderValue::from_static(value));

@@ -3,8 +3,10 @@
 //! That crate skips what it cannot read, changes folders file by file, and writes before it checks a length. So each
 //! request gets one view of the vault, which notes failures and only plans changes. The plan is committed at the end.
 
+mod checksums;
 mod locks;
 mod plan;
+mod updates;
 mod view;
 
 use std::sync::Arc;
@@ -13,7 +15,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use dav_server::DavHandler;
 use dav_server::davpath::DavPath;
 use futures_util::StreamExt;
@@ -23,6 +26,7 @@ use xmltree::Element;
 
 use self::locks::{Locks, Table};
 use self::plan::{Plan, Step};
+use self::updates::{Update, Updates};
 use self::view::{Purpose, Room, View, etag, key_of};
 use crate::body::{self, LIST_HEAD, primed};
 use crate::caller::Caller;
@@ -38,6 +42,10 @@ const MISS_AGE: Duration = Duration::from_secs(1);
 /// Headers that make a change depend on what is there.
 const CONDITIONS: [&str; 4] = ["if", "if-match", "if-none-match", "if-unmodified-since"];
 
+/// What a listing has for Explorer, which asks for everything and reads only a megabyte of it.
+const FOR_EXPLORER: &str = r#"<D:propfind xmlns:D="DAV:" xmlns:Z="urn:schemas-microsoft-com:"><D:prop><D:resourcetype/>
+    <D:getcontentlength/><D:getlastmodified/><Z:Win32FileAttributes/></D:prop></D:propfind>"#;
+
 /// A view, and when it was asked for.
 type Dated = (Instant, Reader);
 
@@ -46,6 +54,7 @@ type Dated = (Instant, Reader);
 pub(crate) struct Shared {
     locks: Arc<Table>,
     room: Arc<Room>,
+    updates: Updates,
     /// The last view with the time before it was asked for, and the time of the last change.
     recent: Mutex<(Option<Dated>, Option<Instant>)>,
 }
@@ -68,21 +77,66 @@ impl Shared {
 }
 
 pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request) -> Outcome<Response> {
+    let (method, rights) = (request.method().clone(), rights_for(&request)?);
+    caller.needs(rights)?;
+    let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(Fault::bad)?)?;
+    if method == "DELETE" {
+        caller.may_remove(&key)?;
+        shared.updates.may_delete(&caller.key.id, &key)?;
+    }
+    let mut update = (method == "PUT").then(|| shared.updates.begin(&caller.key.id, &key));
+    let answered = handle(&shared, caller, (key, rights), request, &mut update).await;
+    let mut response = answered.into_response();
+    // Whoever sends conditions or locks knows that the old file stays.
+    if response.status().is_success() || matches!(response.status().as_u16(), 412 | 423) {
+        update.into_iter().for_each(Update::forget);
+    }
+    amend(&mut response, method == "PROPFIND");
+    Ok(response)
+}
+
+/// Corrects what dav-server says of itself.
+fn amend(response: &mut Response, is_listing: bool) {
+    // That is its answer to an infinite depth.
+    if is_listing && response.status() == StatusCode::NOT_IMPLEMENTED {
+        *response.status_mut() = StatusCode::FORBIDDEN;
+    }
+    let headers = response.headers_mut();
+    for (name, lacking) in [("dav", ",sabredav-partialupdate"), ("allow", "PATCH,")] {
+        if let Some(value) = body::text(headers, name).and_then(|value| value.replace(lacking, "").parse().ok()) {
+            headers.insert(name, value);
+        }
+    }
+}
+
+async fn handle(
+    shared: &Shared,
+    caller: Caller,
+    (key, rights): (Bytes, Rights),
+    request: Request,
+    update: &mut Option<Update<'_>>,
+) -> Outcome<Response> {
     let (mut head, body) = request.into_parts();
     let method = head.method.clone();
-    let rights = rights_for(&head)?;
-    caller.needs(rights)?;
-    let key = key_of(&caller, &DavPath::new(head.uri.path()).map_err(Fault::bad)?)?;
     let (body, mtime_ns) = match method.as_str() {
         "PUT" => (body, body::text(&head.headers, "x-oc-mtime").and_then(seconds)),
         _ => {
             let xml = axum::body::to_bytes(body, XML_LIMITS.0).await.map_err(body::broken)?;
             let time = windows_time(&xml)?;
-            (xml.into(), time.filter(|_| method == "PROPPATCH"))
+            let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
+            let lists_all = method == "PROPFIND" && xml.is_empty() && body::text(&head.headers, "depth") != Some("0");
+            (
+                if is_explorer && lists_all { FOR_EXPLORER.into() } else { xml.into() },
+                time.filter(|_| method == "PROPPATCH"),
+            )
         }
     };
     let files = shared.files(&caller, &key, rights == Rights::ReadOnly).await?;
     let before = files.get(&key).await?;
+    update.take_if(|_| before.as_ref().is_none_or(|old| old.size == 0)).into_iter().for_each(Update::forget);
+    if method == "HEAD" && before.is_none() && (key == caller.key.root() || files.lookup(&key).await?.is_some()) {
+        return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
+    }
     let end = tame(&mut head, before.as_ref().map(|entry| entry.size))?;
     let purpose = match rights {
         Rights::ReadOnly => Purpose::Read(end),
@@ -122,12 +176,14 @@ pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request
     Ok(Response::from_parts(head, body))
 }
 
-fn rights_for(head: &Parts) -> Outcome<Rights> {
-    Ok(match head.method.as_str() {
+fn rights_for(request: &Request) -> Outcome<Rights> {
+    Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => Rights::ReadOnly,
-        "PUT" if head.headers.contains_key(header::CONTENT_RANGE) => return Err(Fault::bad("send the whole file")),
-        "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" => Rights::AppendOnly,
-        "DELETE" | "MOVE" => Rights::ReadWrite,
+        "PUT" if request.headers().contains_key(header::CONTENT_RANGE) => {
+            return Err(Fault::bad("send the whole file"));
+        }
+        "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" | "DELETE" => Rights::AppendOnly,
+        "MOVE" => Rights::ReadWrite,
         _ => return Err(Fault::unsupported("such method")),
     })
 }

@@ -25,6 +25,8 @@ use crate::{ExitCode, human};
 /// How long the agent may take to start or stop the gateway.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+const OLD_CERTIFICATE: &str = "as below. For one that phones can install, delete the file and start again";
+
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -173,6 +175,7 @@ fn announce(context: &Context<'_>, urls: &[(Protocol, String)], own: Option<&Cer
         let mut object = serde_json::Value::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), &url[..])));
         object["certificate"] = json!(own.map(|own| own.file.to_string_lossy()));
         object["fingerprint"] = json!(own.map(|own| &own.fingerprint));
+        object["authority"] = json!(own.and_then(|own| own.authority.as_ref()));
         return Ok(screen.object(&object)?);
     }
     let mut lines = Vec::from_iter(urls.iter().map(|(protocol, url)| (protocol.name(), url.clone())));
@@ -180,6 +183,7 @@ fn announce(context: &Context<'_>, urls: &[(Protocol, String)], own: Option<&Cer
         let names = Vec::from_iter(own.names.iter().cloned()).join(", ") + " (--tls-name adds one)";
         lines.extend([
             ("certificate", human::path(&own.file)),
+            ("its SHA-256", own.authority.clone().unwrap_or_else(|| OLD_CERTIFICATE.into())),
             ("fingerprint", own.fingerprint.clone()),
             ("valid for", names),
         ]);

@@ -157,7 +157,7 @@ impl Bucket {
         fits: impl FnOnce(&Object) -> Outcome,
     ) -> Outcome {
         let mut fits = Some(fits);
-        self.caller.needs(Rights::ReadWrite)?;
+        self.caller.may_remove(key.as_bytes())?;
         while let Some((place, object)) = self.find(Files::Changing(change), key).await? {
             fits.take().map_or(Ok(()), |fits| fits(&object))?;
             self.caller.keep_folder(change, &self.folder).await?;

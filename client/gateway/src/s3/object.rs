@@ -101,6 +101,11 @@ pub(super) fn is_news(headers: &HeaderMap, start: &str, object: &Object) -> Outc
     }
 }
 
+/// How many parts an object was made of, as its ETag says.
+pub(super) fn part_count(object: &Object) -> Option<&str> {
+    Some(object.note(ETAG)?.split_once('-')?.1)
+}
+
 /// The bytes of the part with this number, by the note [`PARTS`].
 pub(super) fn part_range(parts: &str, number: u64) -> Option<Range<u64>> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
@@ -148,8 +153,7 @@ pub(super) async fn open(
         (None, _) => body::range(asked, size)?,
         (Some(1), None) => None,
         (Some(number), parts) => {
-            let count = object.note(ETAG).and_then(|tag| tag.split_once('-'));
-            notes.extend(count.map(|(_, count)| ("x-amz-mp-parts-count".into(), count.into())));
+            notes.extend(part_count(&object).map(|count| ("x-amz-mp-parts-count".into(), count.into())));
             let range = parts.zip(number.try_into().ok()).and_then(|(parts, number)| part_range(parts, number));
             Some(range.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidPart, "no such part is known"))?)
         }

@@ -10,6 +10,7 @@ use potluck_engine::human::hex;
 use potluck_engine::vault::path;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, dto};
 
+use super::attributes;
 use super::bucket::{Bucket, Files, Object};
 use super::front::no_version;
 use super::listing::{self, PAGE, Query};
@@ -239,6 +240,15 @@ impl S3 for Operations {
         Ok(S3Response::with_headers(dto::GetObjectOutput { body, ..Default::default() }, opened.headers))
     }
 
+    async fn get_object_attributes(
+        &self,
+        request: S3Request<dto::GetObjectAttributesInput>,
+    ) -> Answer<dto::GetObjectAttributesOutput> {
+        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let object = bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
+        answer(attributes::of(&object, &input)?)
+    }
+
     async fn put_object(&self, request: S3Request<dto::PutObjectInput>) -> Answer<dto::PutObjectOutput> {
         let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
         let (headers, mut notes) = (&request.headers, object::metadata(&request.headers)?);
@@ -246,11 +256,18 @@ impl S3 for Operations {
             let old = bucket.find(Files::Seen(&bucket.view().await?), &input.key).await?;
             object::may_replace(headers, old.as_ref().map(|(_, old)| old))?;
         }
-        let (file, sums) = sums::receive(&bucket.caller, (input.body, headers, request.trailing_headers), None).await?;
+        let (file, sums) = sums::receive(
+            &bucket.caller,
+            &input.key,
+            (input.body, headers, request.trailing_headers),
+            request.extensions.get(),
+            None,
+        )
+        .await?;
         notes.extend(sums.clone());
         let mut change = bucket.caller.change().await?;
         let put = async {
-            let object = Object { entry: change.take(file).await?, notes };
+            let object = Object { entry: bucket.caller.take(&mut change, input.key.as_bytes(), file).await?, notes };
             bucket.put(&mut change, &input.key, object, |old| object::may_replace(headers, old)).await
         }
         .await;
@@ -385,8 +402,14 @@ impl S3 for Operations {
         let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let (name, wanted) = (part_name(input.part_number)?, upload.checksum(&bucket.view().await?).await?);
-        let (file, sums) =
-            sums::receive(&bucket.caller, (input.body, &request.headers, request.trailing_headers), wanted).await?;
+        let (file, sums) = sums::receive(
+            &bucket.caller,
+            &name,
+            (input.body, &request.headers, request.trailing_headers),
+            request.extensions.get(),
+            wanted,
+        )
+        .await?;
         let mut change = bucket.caller.change().await?;
         let added = async {
             let entry = change.take(file).await?;

@@ -1,13 +1,18 @@
 //! Computes a body's ETag and checksums, and holds them and its length against what the client has said.
 
+use std::sync::Arc;
+
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use axum::body::Body;
 use axum::http::HeaderMap;
+use axum::http::request::Parts;
 use base64_simd::STANDARD as BASE64;
 use crc_fast::CrcAlgorithm;
 use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use potluck_engine::human::hex;
 use potluck_engine::session::objects::{Notes, Uploaded};
+use potluck_proto::sync::Mutex;
 use s3s::dto::StreamingBlob;
 use s3s::{S3ErrorCode, TrailingHeaders};
 
@@ -21,6 +26,8 @@ use crate::fault::{Fault, Outcome};
 pub(super) const CHECKSUM: &str = "x-amz-checksum-";
 pub(super) const TYPE: &str = "x-amz-checksum-type";
 pub(super) const FULL: &str = "FULL_OBJECT";
+
+const PAYLOAD: &str = "x-amz-content-sha256";
 
 /// Most bytes in one request, as in S3.
 const SIZE_LIMIT: u64 = 5 << 30;
@@ -70,7 +77,8 @@ pub(super) fn header_of(algorithm: &str) -> Outcome<String> {
 
 /// The names of the checksums that a request gives, now or in a trailer.
 pub(super) fn named(headers: &HeaderMap) -> Vec<String> {
-    let names = headers.keys().map(|name| name.as_str()).chain(text(headers, "x-amz-trailer")).map(str::to_lowercase);
+    let trailers = text(headers, "x-amz-trailer").into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    let names = headers.keys().map(|name| name.as_str()).chain(trailers).map(str::to_lowercase);
     names.filter(|name| !matches!(name.strip_prefix(CHECKSUM), None | Some("algorithm" | "type" | "mode"))).collect()
 }
 
@@ -101,31 +109,62 @@ impl Sums {
     }
 }
 
+/// The body of an upload that does not say its length. It goes around s3s, which would refuse it.
+#[derive(Clone)]
+pub(super) struct Unsized(Arc<Mutex<Body>>);
+
+impl Unsized {
+    pub(super) fn fits(Parts { headers, uri, .. }: &Parts) -> bool {
+        let is_xml = |pair: &str| matches!(pair.split('=').next(), Some("acl" | "tagging"));
+        headers.contains_key("transfer-encoding")
+            && !text(headers, PAYLOAD).is_some_and(|kind| kind.starts_with("STREAMING-"))
+            && !uri.query().unwrap_or_default().split('&').any(is_xml)
+    }
+
+    pub(super) fn new(body: Body) -> Self {
+        Self(Arc::new(Mutex::new(body)))
+    }
+}
+
 /// Uploads a body, and returns it with its sums. Those include the `wanted` one.
 pub(super) async fn receive(
     caller: &Caller,
+    key: &str,
     (body, headers, trailers): (Option<StreamingBlob>, &HeaderMap, Option<TrailingHeaders>),
+    around: Option<&Unsized>,
     wanted: Option<String>,
 ) -> Outcome<(Uploaded, Notes)> {
     let length = text(headers, "x-amz-decoded-content-length").or(text(headers, "content-length"));
-    let mut left = match length.and_then(|length| length.parse::<u64>().ok()) {
-        None => return Err(Fault::s3(S3ErrorCode::MissingContentLength, "say how long the body is")),
-        Some(length @ ..=SIZE_LIMIT) => length,
-        Some(_) => return Err(Fault::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts")),
+    let too_large = || Fault::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts");
+    let (length, mut left) = match length.map(|length| length.parse::<u64>()) {
+        // HTTP's own chunks tell a whole body from one that breaks off.
+        None if around.is_some() => (None, SIZE_LIMIT),
+        None | Some(Err(_)) => return Err(Fault::s3(S3ErrorCode::MissingContentLength, "say how long the body is")),
+        Some(Ok(length @ ..=SIZE_LIMIT)) => (Some(length), length),
+        Some(Ok(_)) => return Err(too_large()),
     };
     let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
     let md5 = md5.map(|sum| sum.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
-    let (mut file, mut sums) = (caller.upload(Some(left)).await?, Sums::new(named(headers).into_iter().chain(wanted))?);
-    let mut pieces = futures_util::StreamExt::flatten(stream::iter(body));
+    let (mut file, mut sums) =
+        (caller.upload(key.as_bytes(), length).await?, Sums::new(named(headers).into_iter().chain(wanted))?);
+    let around = around.map(|it| s3s::Body::http_body_unsync(std::mem::take(&mut *it.0.lock())).into());
+    // s3s has not seen these bytes, so their signed hash is ours to check.
+    let signed = text(headers, PAYLOAD).filter(|_| around.is_some()).and_then(unhex);
+    let mut hash = signed.as_ref().map(|_| Context::new(&SHA256));
+    let mut pieces = futures_util::StreamExt::flatten(stream::iter(around.or(body)));
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
-        left = left.checked_sub(piece.len() as u64).ok_or_else(|| broken("it is too long"))?;
+        left = left
+            .checked_sub(piece.len() as u64)
+            .ok_or_else(|| length.map_or_else(too_large, |_| broken("it is too long")))?;
         sums.update(&piece);
+        hash.iter_mut().for_each(|hash| hash.update(&piece));
         file.write(&piece).await?;
     }
     let (sums, trailers) = (sums.finish(), trailers.and_then(|it| it.take()).unwrap_or_default());
     let is_wrong = |name: &String| text(headers, name).or(text(&trailers, name)) != sums.get(name).map(String::as_str);
     match named(headers).into_iter().find(is_wrong) {
-        _ if left > 0 => Err(broken("it is too short")),
+        _ if length.is_some() && left > 0 => Err(broken("it is too short")),
+        _ if hash.map(|hash| hash.finish().as_ref().to_vec()) != signed => Err(mismatch(PAYLOAD)),
         _ if md5.is_some_and(|md5| sums.get(ETAG) != Some(&hex(&md5))) => Err(mismatch("MD5")),
         Some(name) => Err(mismatch(&name)),
         None => Ok((file.finish().await?, sums)),

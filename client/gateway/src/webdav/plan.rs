@@ -6,13 +6,15 @@ use potluck_engine::session::objects::{Change, Uploaded};
 use potluck_engine::vault::path;
 use potluck_engine::{Entry, Kind};
 
+use super::checksums;
 use crate::caller::Caller;
 use crate::fault::{Fault, Outcome};
 use crate::keys::Rights;
 
 /// One change. Its keys have no slash at the end, whatever they name.
 pub(super) enum Step {
-    Write(Bytes, Box<Uploaded>),
+    /// With the file's checksums.
+    Write(Bytes, Box<Uploaded>, String),
     /// Makes an empty file, unless there is one.
     Touch(Bytes),
     MakeFolder(Bytes),
@@ -51,13 +53,13 @@ impl Plan {
         let dated = |entry: Entry| Entry { mtime_ns: self.mtime_ns.unwrap_or(entry.mtime_ns), ..entry };
         for step in self.steps {
             match step {
-                Step::Write(key, file) => {
-                    let mut entry = dated(caller.store.stamped(change.take(*file).await?));
-                    if let Some(old) = change.get(&key).await?.filter(|old| old.kind == Kind::File) {
-                        let mut notes = objects.notes(&old);
-                        notes.retain(|name, _| name.starts_with('{'));
-                        entry = objects.noted(Entry { mode: old.mode, ..entry }, &notes);
-                    }
+                Step::Write(key, file, sums) => {
+                    let entry = dated(caller.store.stamped(caller.take(change, &key, *file).await?));
+                    let old = change.get(&key).await?.filter(|old| old.kind == Kind::File);
+                    let mut notes = old.as_ref().map(|old| objects.notes(old)).unwrap_or_default();
+                    notes.retain(|name, _| name.starts_with('{'));
+                    notes.insert(checksums::NOTE.into(), sums);
+                    let entry = objects.noted(Entry { mode: old.map_or(entry.mode, |old| old.mode), ..entry }, &notes);
                     caller.put(change, key, written.insert(entry).clone()).await?;
                 }
                 Step::Touch(key) if change.get(&key).await?.is_some() => {}

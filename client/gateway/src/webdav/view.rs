@@ -21,6 +21,7 @@ use potluck_engine::vault::path;
 use potluck_engine::{Entry, Kind, Reader};
 use potluck_proto::sync::Mutex;
 
+use super::checksums::{self, Checksums};
 use super::plan::{Plan, Step};
 use crate::body::Pieces;
 use crate::caller::{Caller, modified};
@@ -176,7 +177,9 @@ impl DavFileSystem for View {
                     self.needs_parent(path).await?;
                     match options.truncate {
                         true => {
-                            Work::Writing(self.target(path)?, self.noted(self.0.caller.upload(options.size).await)?)
+                            let key = self.target(path)?;
+                            let file = self.noted(self.0.caller.upload(&key, options.size).await)?;
+                            Work::Writing(key, Box::new((file, Checksums::new(options.checksum))))
                         }
                         false => self.plan(Step::Touch(self.target(path)?)).map(|()| Work::Done)?,
                     }
@@ -263,7 +266,8 @@ impl DavFileSystem for View {
 
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
         Box::pin(async move {
-            let xml = self.0.caller.objects().notes(&self.entry(path).await?).remove(&note_name(&property));
+            let (mut notes, name) = (self.0.caller.objects().notes(&self.entry(path).await?), note_name(&property));
+            let xml = if name == checksums::PROPERTY { checksums::property(&notes) } else { notes.remove(&name) };
             xml.map(Vec::from).ok_or(FsError::NotFound)
         })
     }
@@ -320,7 +324,7 @@ impl DavDirEntry for About {
 
 enum Work {
     Reading { entry: Entry, at: u64, pieces: Option<Pieces>, rest: Bytes },
-    Writing(Bytes, Incoming),
+    Writing(Bytes, Box<(Incoming, Checksums)>),
     Done,
 }
 
@@ -350,7 +354,9 @@ impl DavFile for File {
 
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
-            let Work::Writing(_, file) = self.work.get_mut() else { return Err(FsError::Forbidden) };
+            let Work::Writing(_, upload) = self.work.get_mut() else { return Err(FsError::Forbidden) };
+            let (file, sums) = &mut **upload;
+            sums.update(&bytes);
             self.view.noted(file.write(&bytes).await)
         })
     }
@@ -387,8 +393,10 @@ impl DavFile for File {
 
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
-            let Work::Writing(key, file) = std::mem::replace(self.work.get_mut(), Work::Done) else { return Ok(()) };
-            self.view.plan(Step::Write(key, Box::new(self.view.noted(file.finish().await)?)))
+            let Work::Writing(key, upload) = std::mem::replace(self.work.get_mut(), Work::Done) else { return Ok(()) };
+            let (file, sums) = *upload;
+            let sums = self.view.noted(sums.finish())?;
+            self.view.plan(Step::Write(key, Box::new(self.view.noted(file.finish().await)?), sums))
         })
     }
 }

@@ -1,0 +1,61 @@
+//! The answer to GetObjectAttributes.
+
+use s3s::{S3ErrorCode, dto};
+
+use super::bucket::Object;
+use super::listing::{self, PAGE};
+use super::object::{PARTS, part_count, part_range};
+use super::sums::{CHECKSUM, FULL, TYPE};
+use crate::fault::{Fault, Outcome};
+
+/// The attributes that are asked for. Parts have their sizes, but no checksums of their own.
+pub(super) fn of(object: &Object, input: &dto::GetObjectAttributesInput) -> Outcome<dto::GetObjectAttributesOutput> {
+    let mut output = dto::GetObjectAttributesOutput { last_modified: object.time(), ..Default::default() };
+    for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {
+        match name.trim() {
+            "ETag" => output.e_tag = object.etag(),
+            "ObjectSize" => output.object_size = object.size(),
+            "StorageClass" => output.storage_class = Some(dto::StorageClass::from_static(dto::StorageClass::STANDARD)),
+            "Checksum" => output.checksum = checksum(object),
+            "ObjectParts" => {
+                let (after, most) = (input.part_number_marker.unwrap_or(0), listing::most(input.max_parts)?);
+                output.object_parts = parts(object, after.max(0), most.try_into().unwrap_or(PAGE));
+            }
+            _ => return Err(Fault::s3(S3ErrorCode::InvalidArgument, "an object has no such attribute")),
+        }
+    }
+    Ok(output)
+}
+
+fn checksum(object: &Object) -> Option<dto::Checksum> {
+    // Here a sum of sums comes without the number of its parts.
+    let sum = |name| Some(object.note(&format!("{CHECKSUM}{name}"))?.split('-').next()?.to_owned());
+    let sums = dto::Checksum {
+        checksum_crc32: sum("crc32"),
+        checksum_crc32c: sum("crc32c"),
+        checksum_crc64nvme: sum("crc64nvme"),
+        checksum_sha1: sum("sha1"),
+        checksum_sha256: sum("sha256"),
+        checksum_type: None,
+    };
+    let checksum_type = Some(object.note(TYPE).unwrap_or(FULL).to_owned().into());
+    (sums != dto::Checksum::default()).then_some(dto::Checksum { checksum_type, ..sums })
+}
+
+fn parts(object: &Object, after: i32, most: i32) -> Option<dto::GetObjectAttributesParts> {
+    let (sizes, count): (_, i32) = (object.note(PARTS)?, part_count(object)?.parse().ok()?);
+    let last = count.min(after.saturating_add(most));
+    let part = |before: i32| {
+        let range = part_range(sizes, u64::try_from(before).ok()? + 1)?;
+        let size = (range.end - range.start).try_into().ok();
+        Some(dto::ObjectPart { part_number: Some(before + 1), size, ..Default::default() })
+    };
+    Some(dto::GetObjectAttributesParts {
+        is_truncated: Some(last < count),
+        max_parts: Some(most),
+        next_part_number_marker: Some(last),
+        part_number_marker: Some(after),
+        parts: Some((after..last).filter_map(part).collect()),
+        total_parts_count: Some(count),
+    })
+}
