@@ -53,7 +53,7 @@ pub struct Targets {
     pub mail: String,
     /// The sender's address. Default: the same.
     pub mail_from: String,
-    /// The mail server: `smtps://USER:PASSWORD@HOST`, or `smtp://` for STARTTLS.
+    /// The mail server: `smtp://USER:PASSWORD@HOST:PORT`. With `smtps://`, an unusual port speaks TLS at once.
     pub smtp: String,
     /// The address of an ntfy topic.
     pub ntfy: String,

@@ -1,7 +1,7 @@
 """Servers that take notices: listeners.py ADDRESS. Each prints what it gets as a line of JSON.
 
-HTTP is on port 8080, HTTPS on 8443 and SMTP on 8025, all with cert.pem and key.pem. On the session bus it is the
-desktop's notifier, and a NetworkManager whose line is metered while a file "metered" exists.
+HTTP is on port 8080, HTTPS on 8443 and SMTP on 8025 and with STARTTLS on 1025, all with cert.pem and key.pem.
+On the session bus it is the desktop's notifier, and a NetworkManager that is metered while a file "metered" exists.
 """
 
 import email
@@ -19,6 +19,8 @@ from aiosmtpd.smtp import AuthResult
 from jeepney import HeaderFields, MessageType, message_bus, new_method_return
 from jeepney.io.blocking import open_dbus_connection
 
+PASSWORDS = ["se/cret", ' grün^{|"<@:%41 ']
+
 
 def heard(way, **what):
     os.write(1, f"{way} {json.dumps(what, ensure_ascii=False)}\n".encode())
@@ -29,10 +31,12 @@ class Web(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         is_down = os.path.exists("down")
         if not is_down:
-            heard(unquote_plus(self.path), body=body)
+            heard(unquote_plus(self.path), body=body, login=self.headers.get("authorization"))
+        answer = b"OK (not found)" if self.path == "/unknown" else b"OK"
         self.send_response(503 if is_down else 200)
-        self.send_header("content-length", "0")
+        self.send_header("content-length", str(len(answer)))
         self.end_headers()
+        self.wfile.write(answer)
 
     do_GET = do_POST
 
@@ -41,11 +45,12 @@ class Mail:
     async def handle_DATA(self, server, session, envelope):
         letter = email.message_from_bytes(envelope.content, policy=email.policy.default)
         heard("mail", to=envelope.rcpt_tos, subject=letter["subject"], headers=letter.keys(), body=letter.get_content())
+        heard("greeting", name=session.host_name, id=letter["message-id"], user=session.auth_data)
         return "250 OK"
 
 
 def login(server, session, envelope, mechanism, given):
-    return AuthResult(success=given.password == b"se/cret", handled=False)
+    return AuthResult(success=given.password.decode() in PASSWORDS, handled=False, auth_data=given.login.decode())
 
 
 address = sys.argv[1]
@@ -57,6 +62,7 @@ for web in plain, secure:
     threading.Thread(target=web.serve_forever, daemon=True).start()
 terms = {"authenticator": login, "auth_required": True, "auth_require_tls": False, "server_hostname": "mail.test"}
 Controller(Mail(), address, 8025, ssl_context=tls, ready_timeout=60, **terms).start()
+Controller(Mail(), address, 1025, tls_context=tls, require_starttls=True, ready_timeout=60, **terms).start()
 
 bus = open_dbus_connection(auth_timeout=60)
 for name in "Notifications", "NetworkManager":

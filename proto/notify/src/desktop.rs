@@ -17,6 +17,12 @@ const TOAST: &str = "$ErrorActionPreference = 'Stop'; \
     $n = $m::CreateToastNotifier('{1AC14E77-02E7-4E5D-B744-2EB1AE5198B7}\\WindowsPowerShell\\v1.0\\powershell.exe'); \
     $n.Show([Windows.UI.Notifications.ToastNotification]::new($x))";
 
+/// Whether only a person can tell that a notice was shown. macOS reports success also when it is not allowed.
+#[must_use]
+pub fn desktop_needs_witness() -> bool {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|it| it.join("osascript").is_file())
+}
+
 pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result<(), String> {
     // A body is markup, and a title is not.
     let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
@@ -25,9 +31,9 @@ pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result
     let call = ["--user", "--", "call", SERVICE, "/org/freedesktop/Notifications", SERVICE, "Notify", "susssasa{sv}i"];
     let unescapable = body.replace('\\', "\\\\");
     let ways = [
+        ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
         ("busctl", [&call[..], &["Potluck", "0", "drive-harddisk", title, &body, "0", "0", expiry]].concat()),
         ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &unescapable]),
-        ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
         ("powershell", vec!["-NoProfile", "-NonInteractive", "-Command", TOAST]),
     ];
     for (program, words) in ways {

@@ -1,10 +1,11 @@
 //! The flags that say where notices go.
 
 use clap::Args;
-use potluck_proto::notice::Targets;
+use potluck_proto::notice::{Channel, Targets};
 use potluck_proto::text::trimmed;
 
 use crate::NotifyError;
+use crate::server::Server;
 
 /// Changes to the targets. The value `off` removes one.
 #[derive(Debug, Args)]
@@ -15,10 +16,21 @@ pub struct TargetFlags {
     /// The sender's address, if the server wants another than that of --mail
     #[arg(long, value_name = "ADDRESS")]
     mail_from: Option<String>,
-    /// The mail server: smtps://USER:PASSWORD@HOST, or smtp://... for STARTTLS. Other users of this machine can see a
-    /// flag, but not the variable
-    #[arg(long, value_name = "URL", env = "POTLUCK_SMTP", hide_env_values = true)]
+    /// The mail server, as HOST or HOST:PORT. The port decides the kind of TLS
+    #[arg(long, value_name = "SERVER", env = "POTLUCK_SMTP", hide_env_values = true)]
     smtp: Option<String>,
+    /// The user at that server, if it is not the sender's address
+    #[arg(long, value_name = "NAME", requires = "smtp_password")]
+    smtp_user: Option<String>,
+    /// The password there. Other users of this machine can see a flag, but not the variable
+    #[arg(
+        long,
+        value_name = "TEXT",
+        env = "POTLUCK_SMTP_PASSWORD",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
+    smtp_password: Option<String>,
     /// The address of an ntfy topic, or off
     #[arg(long, value_name = "URL")]
     ntfy: Option<String>,
@@ -40,6 +52,23 @@ impl TargetFlags {
                 *field = if given.eq_ignore_ascii_case("off") { String::new() } else { given.into() };
             }
         }
+        if !targets.smtp.is_empty() && (self.smtp.is_some() || self.smtp_password.is_some()) {
+            targets.smtp = self.server(&targets).map_err(|why| NotifyError { channel: Channel::Mail, why })?;
+        }
         crate::check(&targets).map(|()| targets)
+    }
+
+    /// The server's address with the login that is given.
+    fn server(&self, targets: &Targets) -> Result<String, String> {
+        let mut server: Server = targets.smtp.parse()?;
+        if let Some(password) = &self.smtp_password {
+            let known = self.smtp_user.as_deref().map(|user| trimmed(user).to_owned());
+            let user = match known.or(server.login.take().map(|(user, _)| user)) {
+                Some(user) => user,
+                None => crate::mail::sender(targets)?.email.to_string(),
+            };
+            server.login = Some((user, password.clone()));
+        }
+        Ok(server.to_string())
     }
 }

@@ -1,53 +1,97 @@
 //! Notices over HTTP: ntfy, a webhook and a ping. No part of a notice goes into a header, and no redirect is followed.
 
+use std::io::Read;
 use std::sync::Arc;
 
 use potluck_proto::notice::{Channel, Notice, Targets};
-use serde_json::json;
-use ureq::Agent;
+use serde_json::{Value, json};
 use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::{Agent, RequestBuilder};
 
-pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<&str, String> {
+use crate::server::split_login;
+
+/// Most letters that Discord takes, less the room for escapes. Slack takes more.
+const CHAT_LIMIT: usize = 1500;
+
+/// An address without its login, and the header for that.
+pub(crate) struct Address {
+    plain: String,
+    authorization: Option<String>,
+}
+
+impl Address {
+    fn authorize<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
+        self.authorization.iter().fold(request, |request, value| request.header("authorization", value))
+    }
+}
+
+pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, String> {
     let text = match channel {
         Channel::Ntfy => &targets.ntfy,
         Channel::Webhook => &targets.webhook,
         Channel::Ping => &targets.ping,
         _ => return Err("this version cannot send that way".into()),
     };
-    match text.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+    let (scheme, rest) = text.split_once("://").unwrap_or_default();
+    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (login, host) = split_login(authority);
+    let encoded = login.map(|(user, password)| base64_simd::STANDARD.encode_to_string(format!("{user}:{password}")));
+    let (plain, authorization) = (format!("{scheme}://{host}{path}"), encoded.map(|login| format!("Basic {login}")));
+    match plain.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
         None => Err("write an address that begins with https:// or http://".into()),
         Some(uri) if channel == Channel::Ntfy && uri.path() == "/" => Err("the address must end in the topic".into()),
-        Some(_) => Ok(text),
+        Some(_) => Ok(Address { plain, authorization }),
     }
 }
 
 pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), String> {
-    let (Notice { cause, title, text, is_good }, address) = (notice, address(targets, channel)?);
+    let address = address(targets, channel)?;
+    let post = || address.authorize(client().post(&address.plain));
     let answer = match channel {
         Channel::Ntfy => {
-            let priority = if *is_good { "default" } else { "high" };
-            client().post(address).query("title", title).query("priority", priority).send(text)
+            let priority = if notice.is_good { "default" } else { "high" };
+            post().query("title", &notice.title).query("priority", priority).send(&notice.text)
         }
-        Channel::Webhook => {
-            let body = json!({ "cause": cause, "good": is_good, "title": title, "text": text });
-            client().post(address).content_type("application/json").send(body.to_string())
-        }
-        _ if *is_good => client().get(address).call(),
+        Channel::Webhook => post().content_type("application/json").send(as_json(notice).to_string()),
+        _ if notice.is_good => address.authorize(client().get(&address.plain)).call(),
         _ => {
-            let (path, query) = address.split_at(address.find('?').unwrap_or(address.len()));
-            client().get(format!("{}/fail{query}", path.trim_end_matches('/'))).call()
+            let (path, query) = address.plain.split_at(address.plain.find('?').unwrap_or(address.plain.len()));
+            address.authorize(client().get(format!("{}/fail{query}", path.trim_end_matches('/')))).call()
         }
     };
-    let status = answer.map_err(|error| error.to_string())?.status();
-    if status.is_success() { Ok(()) } else { Err(format!("the server answers {status}")) }
+    let (head, body) = answer.map_err(|error| error.to_string())?.into_parts();
+    if !head.status.is_success() {
+        return Err(format!("the server answers {}", head.status));
+    }
+    let mut said = Vec::new();
+    if channel == Channel::Ping {
+        body.into_reader().take(64).read_to_end(&mut said).map_err(|error| error.to_string())?;
+    }
+    // Healthchecks drops these pings, and still answers with 200.
+    match said.trim_ascii() {
+        b"OK (not found)" => Err("the server knows no such check: compare the address".into()),
+        b"OK (rate limited)" => Err("the server has dropped it, as it gets too many".into()),
+        _ => Ok(()),
+    }
 }
 
+/// Our own fields, then those of Gotify, Discord and Slack. Each of them ignores the others'.
+fn as_json(Notice { cause, title, text, is_good }: &Notice) -> Value {
+    let whole = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
+    let escaped = whole.chars().flat_map(|sign| "\\*_~`|[<#".contains(sign).then_some('\\').into_iter().chain([sign]));
+    json!({
+        "cause": cause, "good": is_good, "title": title, "text": text,
+        "message": text,
+        "content": String::from_iter(escaped.take(2000)), "allowed_mentions": { "parse": [] },
+        "blocks": [{ "type": "section", "text": { "type": "plain_text", "text": whole } }], "mrkdwn": false,
+    })
+}
+
+/// The system verifies certificates, since Windows fetches most of its roots only when one is needed.
 fn client() -> Agent {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    let roots = RootCerts::from(roots.iter().map(|root| Certificate::from_der(root).to_owned()));
     let ciphers = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let tls = TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(ciphers).build();
-    let config = Agent::config_builder().tls_config(tls).timeout_global(Some(crate::DEADLINE)).user_agent("potluck");
-    config.max_redirects(0).http_status_as_error(false).build().into()
+    let tls = TlsConfig::builder().root_certs(RootCerts::PlatformVerifier).unversioned_rustls_crypto_provider(ciphers);
+    let config = Agent::config_builder().tls_config(tls.build()).timeout_global(Some(crate::DEADLINE));
+    config.user_agent("potluck").max_redirects(0).http_status_as_error(false).build().into()
 }

@@ -6,11 +6,13 @@ mod desktop;
 mod flags;
 mod http;
 mod mail;
+mod server;
 
 use std::time::Duration;
 
 use potluck_proto::notice::{Channel, Notice, Targets};
 
+pub use self::desktop::desktop_needs_witness;
 pub use self::flags::TargetFlags;
 
 /// How long one notice may take on one channel.

@@ -1,36 +1,56 @@
 //! Notices by mail. Only a server on this machine is used without TLS.
 
-use std::net::IpAddr;
-
 use lettre::message::header::ContentType;
 use lettre::message::{Mailbox, MessageBuilder};
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::client::{Tls, TlsParameters};
+use lettre::transport::smtp::extension::ClientId;
 use lettre::{Message, SmtpTransport, Transport};
 use potluck_proto::notice::{Notice, Targets};
-use ureq::http::Uri;
 
-const SERVER_FORM: &str = "name the mail server as smtps://USER:PASSWORD@HOST, or with smtp:// for STARTTLS. In a \
-                           password, write / ? # % and a space as %2F %3F %23 %25 and %20";
+use crate::server::{Security, Server};
 
 pub(crate) fn check(targets: &Targets) -> Result<(), String> {
-    envelope(targets).and(server(&targets.smtp)).map(drop)
+    envelope(targets).and(targets.smtp.parse::<Server>()).map(drop)
 }
 
 pub(crate) fn send(targets: &Targets, notice: &Notice) -> Result<(), String> {
-    let letter = envelope(targets)?.subject(&notice.title).message_id(None).header(ContentType::TEXT_PLAIN);
+    let (letter, domain) = envelope(targets)?;
+    // Spam filters distrust a letter or a greeting from "localhost".
+    let id = format!("<{:032x}@{domain}>", rand::random::<u128>());
+    let letter = letter.subject(&notice.title).message_id(Some(id)).header(ContentType::TEXT_PLAIN);
     let letter = letter.body(notice.text.clone()).map_err(|error| error.to_string())?;
-    server(&targets.smtp)?.send(&letter).map(drop).map_err(|error| error.to_string())
+    let sent = transport(targets.smtp.parse()?, domain).and_then(|server| server.send(&letter));
+    sent.map(drop).map_err(|error| error.to_string())
 }
 
-fn envelope(Targets { mail, mail_from, .. }: &Targets) -> Result<MessageBuilder, String> {
-    let mailbox = |text: &String| text.parse::<Mailbox>().map_err(|_| format!("{text:?} is no mail address"));
-    Ok(Message::builder().to(mailbox(mail)?).from(mailbox(if mail_from.is_empty() { mail } else { mail_from })?))
+fn mailbox(text: &str) -> Result<Mailbox, String> {
+    text.parse().map_err(|_| format!("{text:?} is no mail address"))
 }
 
-fn server(address: &str) -> Result<SmtpTransport, String> {
-    let uri = address.parse::<Uri>().ok().filter(|_| !address.contains(['?', '#'])).ok_or(SERVER_FORM)?;
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let is_here = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    let tls = if uri.scheme_str() == Some("smtp") && !is_here { "?tls=required" } else { "" };
-    let server = SmtpTransport::from_url(&format!("{address}{tls}")).map_err(|_| SERVER_FORM)?;
-    Ok(server.timeout(Some(crate::DEADLINE)).build())
+pub(crate) fn sender(Targets { mail, mail_from, .. }: &Targets) -> Result<Mailbox, String> {
+    mailbox(if mail_from.is_empty() { mail } else { mail_from })
+}
+
+/// Also returns the sender's domain.
+fn envelope(targets: &Targets) -> Result<(MessageBuilder, String), String> {
+    let (to, from) = (mailbox(&targets.mail)?, sender(targets)?);
+    let domain = Some(from.email.domain()).filter(|domain| domain.is_ascii()).unwrap_or("localhost").to_owned();
+    Ok((Message::builder().to(to).from(from), domain))
+}
+
+fn transport(server: Server, domain: String) -> Result<SmtpTransport, lettre::transport::smtp::Error> {
+    let tls = TlsParameters::builder(server.host.clone());
+    let tls = match server.security() {
+        Security::Tls => Tls::Wrapper(tls.build()?),
+        Security::StartTls => Tls::Required(tls.build()?),
+        // A bridge has a certificate of its own making, and nobody sits between two programs of one machine.
+        Security::IfOffered => Tls::Opportunistic(tls.dangerous_accept_invalid_certs(true).build()?),
+    };
+    let mut transport = SmtpTransport::builder_dangerous(&server.host).port(server.port()).tls(tls);
+    if let Some((user, password)) = server.login {
+        transport = transport.credentials(Credentials::new(user, password));
+    }
+    let greeting = ClientId::Domain(server.greeting.unwrap_or(domain));
+    Ok(transport.hello_name(greeting).timeout(Some(crate::DEADLINE)).build())
 }

@@ -103,7 +103,9 @@ impl Settings {
 /// The mail server's address, without its password.
 #[must_use]
 pub fn masked(smtp: &str) -> String {
-    let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((login.match_indices(':').nth(1)?.0, host)));
+    let has_scheme = ["smtp://", "smtps://"].iter().any(|scheme| smtp.to_ascii_lowercase().starts_with(scheme));
+    let colon = |login: &str| Some(login.match_indices(':').nth(has_scheme.into())?.0);
+    let parts = smtp.rsplit_once('@').and_then(|(login, host)| Some((colon(login)?, host)));
     parts.map_or(smtp.into(), |(colon, host)| format!("{}:***@{host}", &smtp[..colon]))
 }
 

@@ -3,6 +3,7 @@
 import { call } from "./agent.js";
 import { agrees, attempt, date, fill, make, part, typed } from "./dom.js";
 import { showTree } from "./folders.js";
+import { showMailServer } from "./mail.js";
 
 const every = typed("every", HTMLSelectElement);
 const patterns = typed("patterns", HTMLTextAreaElement);
@@ -27,6 +28,7 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
     if (input.type === "checkbox") input.checked = table[key] === true;
     else input.value = String(table[key]);
   }
+  const mailServer = showMailServer(String(settings.notify.smtp));
   every.value = String(settings.every);
   if (!every.value) every.add(new Option(`every ${settings.every}`, String(settings.every), true, true));
   [part("thinning").hidden, part("no-thinning").hidden, part("selection").hidden] = [!mayThin, mayThin, !selection];
@@ -35,7 +37,7 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
     for (const { input, key, table } of fields(settings)) {
       table[key] = input.type === "checkbox" ? input.checked : input.type === "number" ? input.valueAsNumber : input.value.trim();
     }
-    settings.every = every.value;
+    [settings.every, settings.notify.smtp] = [every.value, mailServer(String(settings.notify["mail-from"] || settings.notify.mail))];
     const lines = patterns.value.split("\n").filter((line) => line.trim());
     const changed = selection && { ...selection, patterns: lines, upload: upload.value, download: download.value };
     await show(await call("save", { settings, selection: changed }));
