@@ -1,6 +1,7 @@
 //! Writes a file of a snapshot unchanged, or a folder as an archive, to any stream.
 
 mod formats;
+mod zip_names;
 
 use std::io::{self, BufWriter, Read, Write};
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use jiff::tz::TimeZone;
 use zip::write::{SimpleFileOptions, StreamWriter, ZipWriter};
 
+use super::zip_names::{ZipNames, link_target};
 use crate::os::metadata::device_numbers;
 use crate::os::{NameBytes, names};
 use crate::vault::attributes::Attributes;
@@ -117,21 +118,11 @@ impl Archive for Tar {
     }
 }
 
-/// Names in a zip file are UTF-8. Other bytes are percent-encoded, so that different names stay different.
-fn zip_name(name: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in name.utf8_chunks() {
-        text.push_str(chunk.valid());
-        text.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
-    }
-    text
-}
-
-pub(super) struct Zip(ZipWriter<StreamWriter<Out>>);
+pub(super) struct Zip(ZipWriter<StreamWriter<Out>>, ZipNames);
 
 impl Zip {
     pub(super) fn new(out: Out) -> Self {
-        Self(ZipWriter::new_stream(out))
+        Self(ZipWriter::new_stream(out), ZipNames::default())
     }
 }
 
@@ -147,7 +138,7 @@ impl Archive for Zip {
         if let Ok(time) = TimeZone::system().to_datetime(time).try_into() {
             options = options.last_modified_time(time);
         }
-        let name = zip_name(key);
+        let name = self.1.of(key);
         match entry.kind {
             Kind::File => {
                 self.0.start_file(name, options)?;
@@ -155,7 +146,7 @@ impl Archive for Zip {
             }
             Kind::Dir => self.0.add_directory(name, options)?,
             Kind::Symlink => {
-                let target = zip_name(link.as_deref().unwrap_or_default());
+                let target = link_target(link.as_deref().unwrap_or_default());
                 self.0.add_symlink(name, target, options)?;
             }
             _ => return Ok(false),
