@@ -122,6 +122,25 @@ case_a_failure_is_told_once_in_every_way_and_nothing_is_deleted() {
     heard 0 'Photos|secret-cat'
 }
 
+case_notices_reach_servers_as_they_really_are() {
+    listen
+    vault
+    potluck notify --desktop off --webhook "http://a%40b:p%25^@$loopback:8080/hook"
+    heard 1 "^/hook.*blocks.*plain_text.*content.*a test.*message.*Basic $(printf a@b:p%%^ | base64)"
+    ends 1 potluck notify --webhook off --ping "$web/unknown"
+    says 'no such check'
+    # A bridge has a certificate that nobody has signed.
+    SSL_CERT_FILE=/dev/null POTLUCK_SMTP_PASSWORD=' grün^{|"<@:%41 ' \
+        potluck notify --ping off --mail 'Ann <ann@home.test>' --smtp "$loopback:1025"
+    heard 1 '^greeting.*"name": "home.test", "id": "<\w+@home.test>", "user": "ann@home.test"'
+    potluck notify --smtp-user 'a:b' --smtp-password se/cret
+    heard 1 '"user": "a:b"'
+    potluck notify --smtp "smtps://ann:se/cret@$loopback:8025"
+    SSL_CERT_FILE=/dev/null ends 1 potluck notify
+    ends 2 potluck notify --smtp "ann:se/cret@$loopback:smtp"
+    never_says se/cret
+}
+
 case_a_large_deletion_and_a_cluster_without_room_are_told() {
     listen
     founds --lock
@@ -210,6 +229,8 @@ case_an_agent_that_renews_itself_can_be_stopped() {
     # Like a large program on a busy machine, this one takes a while to start.
     printf '#!/bin/sh\ntouch "%s/renewing"\nsleep 2\nexec %s "$@"\n' "$here" "$(command -v potluck)" |
         install /dev/stdin bin/new
+    # Some systems give every program the same time.
+    touch -r bin/potluck bin/new
     mv bin/new bin/potluck
     eventually test -e renewing
     potluck agent stop

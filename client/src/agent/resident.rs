@@ -56,7 +56,8 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
     }
     let Some(claim) = folder.claim(page.port).await? else { return Ok(false) };
     let is_for_house = page.announce();
-    let version = || program.metadata().and_then(|it| it.modified()).ok();
+    // A file's time says nothing: some systems give every program the same.
+    let version = || crate::os::identity(program);
     let (own_version, mut is_ending) = (version(), false);
     loop {
         is_ending |= folder.has_lost(&claim);

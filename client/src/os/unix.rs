@@ -177,6 +177,11 @@ pub(crate) fn try_lock_readable(file: &File) -> Result<(), TryLockError> {
     file.try_lock()
 }
 
+/// What tells a file from all others that exist.
+pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
+    path.metadata().ok().map(|it| (it.dev(), it.ino()))
+}
+
 pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
     path.metadata().map(|it| it.ino()).ok() == file.metadata().map(|it| it.ino()).ok()
 }

@@ -148,6 +148,10 @@ impl Group {
     }
 }
 
+pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
+    calls::file_number(&File::open(path).ok()?).ok()
+}
+
 pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
     let marks = |about: io::Result<fs::Metadata>| about.and_then(|it| Ok((it.created()?, it.modified()?))).ok();
     marks(file.metadata()) == marks(path.metadata())

@@ -13,7 +13,7 @@ use std::time::Duration;
 use potluck_proto::os::is_in_use;
 use potluck_proto::os::windows::{checked, wide};
 use windows_sys::Win32::Foundation::{HANDLE_FLAG_INHERIT, SetHandleInformation, WAIT_OBJECT_0};
-use windows_sys::Win32::Storage::FileSystem::LockFile;
+use windows_sys::Win32::Storage::FileSystem::{BY_HANDLE_FILE_INFORMATION, GetFileInformationByHandle, LockFile};
 use windows_sys::Win32::System::Console::{
     CONSOLE_SCREEN_BUFFER_INFO, ENABLE_VIRTUAL_TERMINAL_PROCESSING, GetConsoleMode, GetConsoleProcessList,
     GetConsoleScreenBufferInfo, SetConsoleMode,
@@ -75,6 +75,14 @@ pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> 
         ))?;
         checked(AssignProcessToJobObject(job.as_raw_handle(), process)).map(|()| job)
     }
+}
+
+/// The numbers of a file's volume, and of the file on it.
+pub(super) fn file_number(file: &File) -> io::Result<(u64, u64)> {
+    let mut about = BY_HANDLE_FILE_INFORMATION::default();
+    // SAFETY: the handle is open, and the call only fills the information.
+    checked(unsafe { GetFileInformationByHandle(file.as_raw_handle(), &mut about) })?;
+    Ok((about.dwVolumeSerialNumber.into(), u64::from(about.nFileIndexHigh) << 32 | u64::from(about.nFileIndexLow)))
 }
 
 /// The battery's charge in percent, while the machine is known to run on it.
