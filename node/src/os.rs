@@ -11,9 +11,12 @@ mod windows;
 pub(crate) use self::system::disk_error;
 pub(crate) use self::system::{
     denied_text, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table, open_files_limit,
-    other_owner, out_of_files, owner, raise_open_files_limit, router, unbuffered,
+    other_owner, out_of_files, owner, raise_open_files_limit, release, router, unbuffered,
 };
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(windows)]
 use self::windows as system;
+
+/// A check of the machine's set-up, with its name and one sentence. A flaw is an error.
+pub(crate) type Check = (&'static str, Result<String, String>);

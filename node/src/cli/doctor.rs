@@ -1,5 +1,6 @@
 //! `potluck node doctor`: asks the running node to test its reachability, and prints the findings.
 
+use std::env::consts::{ARCH, OS};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use anyhow::Context;
 use potluck_proto::human::{NODE_PORT, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
+use potluck_proto::os::sleep_warning;
 use potluck_proto::verdict::CUT_OFF;
 use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::admin;
@@ -14,6 +16,7 @@ use potluck_proto::wire::admin;
 use super::{DONE, Operator, StatusArgs};
 use crate::identity;
 use crate::network::reach;
+use crate::os::Check;
 use crate::os::route::how_to_forward;
 
 /// Findings that are older are not those of this test.
@@ -52,16 +55,35 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
     (steps, deputy)
 }
 
+/// A line for those who help. It is made of fixed words and numbers, and so has no key, name, path or address.
+fn report(checks: &[Check], node: &str) -> String {
+    let release = crate::os::release().unwrap_or_default();
+    let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
+    let checks = checks.iter().map(|(name, check)| format!("{name}={} ", if check.is_ok() { "ok" } else { "FLAW" }));
+    format!("potluck {} {OS} {release} {ARCH} {}{node}", env!("CARGO_PKG_VERSION"), String::from_iter(checks))
+}
+
+const SEND: &str = "If you ask for help, send this line. It has no key, name or address:";
+
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     // These come first, as they may be why the node does not answer.
-    let checks = crate::os::examine(&args.own.data);
-    for check in &checks {
+    let mut checks = crate::os::examine(&args.own.data);
+    checks.extend(sleep_warning().map(|warning| ("sleep", Err(warning))));
+    for (_, check) in &checks {
         match check {
             Ok(_) if args.json => {}
             Ok(good) => say!("- {good}"),
             Err(flaw) => eprintln!("warning: {flaw}"),
         }
     }
+    let examined = examine(&args, &checks).await;
+    if examined.is_err() && !args.json {
+        say!("{SEND}\n  {}\n", report(&checks, "node=silent"));
+    }
+    examined
+}
+
+async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let status = operator.status().await?;
@@ -72,11 +94,13 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     operator.close().await;
     let is_founder = identity::governs(&args.own.data) || identity::is_key_locked(&args.own.data);
     let (steps, deputy) = steps(&table, operator_node, found.way(), port, is_founder);
+    let (up, open) = (status.members_up, table.open_doors().len());
+    let report = report(checks, &format!("way={:?} up={up}/{} open={open}", found.way(), status.members));
     if args.json {
         let mut all = reach::json(&found);
-        (all["steps"], all["deputy"]) = (steps.into(), deputy.into());
+        (all["steps"], all["deputy"], all["report"]) = (steps.into(), deputy.into(), report.into());
         if !checks.is_empty() {
-            all["flaws"] = checks.into_iter().filter_map(Result::err).collect();
+            all["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
         }
         say!("{all:#}");
     } else {
@@ -99,6 +123,7 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
         for step in steps {
             say!("\n{step}");
         }
+        say!("\n{SEND}\n  {report}");
     }
     Ok(if found.way() == Way::Nobody { NO_WAY } else { DONE })
 }

@@ -88,7 +88,34 @@ pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
     told.lines().find_map(|line| Some((line.trim().strip_prefix("gateway: ")?.parse().ok()?, 0)))
 }
 
-/// What `doctor` finds of the machine's own setup. Modes and units need no such check.
-pub(crate) fn examine(_: &Path) -> Vec<Result<String, String>> {
-    Vec::new()
+fn said(program: &str, words: &[&str]) -> Option<String> {
+    let told = std::process::Command::new(program).args(words).output().ok().filter(|told| told.status.success())?;
+    Some(String::from_utf8_lossy(&told.stdout).trim().into())
+}
+
+/// The system's version.
+pub(crate) fn release() -> Option<String> {
+    said("uname", &["-r"])
+}
+
+/// What `doctor` finds of the machine's own setup. Linux's modes and units need no such check.
+pub(crate) fn examine(_: &Path) -> Vec<super::Check> {
+    if !cfg!(target_os = "macos") {
+        return Vec::new();
+    }
+    let daemon = match said(
+        "/bin/launchctl",
+        &["print", &format!("system/potluck-node-{}", rustix::process::getuid().as_raw())],
+    ) {
+        Some(state) if state.contains("\tpid = ") => Ok("The node runs as a daemon."),
+        Some(_) => Err("The node's daemon does not run: see ~/Library/Logs/potluck-node*.log."),
+        None => Err("The node is no daemon, so macOS may cut it off from this house: run 'potluck join'."),
+    };
+    let firewall = match said("/usr/libexec/ApplicationFirewall/socketfilterfw", &["--getglobalstate"]) {
+        Some(state) if state.contains("State = 2") => Err("The firewall blocks all incoming connections."),
+        Some(_) => Ok("The firewall does not block everything."),
+        None => Err("The firewall's state cannot be read."),
+    };
+    let owned = |check: Result<&str, &str>| check.map(String::from).map_err(String::from);
+    vec![("daemon", owned(daemon)), ("firewall", owned(firewall))]
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use potluck_proto::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
 
-pub(crate) use self::doctor::examine;
+pub(crate) use self::doctor::{examine, release};
 pub(crate) use self::files as unbuffered;
 
 pub(crate) mod owner {

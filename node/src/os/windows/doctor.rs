@@ -1,4 +1,6 @@
 //! Checks what `join` has asked of Windows: the keys' access lists, the firewall's rule and the service.
+//!
+//! Wine imitates none of them well, so only this check on a real machine shows that they work.
 
 use std::path::{Path, PathBuf};
 
@@ -7,12 +9,32 @@ use windows_service::service::{ServiceAccess, ServiceStartType, ServiceState};
 use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use winreg::types::FromRegValue;
 
+use crate::os::Check;
+
 /// `netsh` prints these only in the user's language.
 const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\FirewallPolicy\FirewallRules";
 
-/// One sentence for each check. A flaw is an error.
-pub(crate) fn examine(data: &Path) -> Vec<Result<String, String>> {
-    vec![keys(data), firewall(), service()]
+const VERSION: &str = r"SOFTWARE\Microsoft\Windows NT\CurrentVersion";
+const CODE_POLICY: &str = r"SYSTEM\CurrentControlSet\Control\CI\Policy";
+
+pub(crate) fn examine(data: &Path) -> Vec<Check> {
+    let rules = rules().map_err(|why| format!("The firewall's rules cannot be read: {why}"));
+    let firewall = rules.and_then(|rules| judge(rules.into_iter()));
+    vec![("keys", keys(data)), ("firewall", firewall), ("service", service()), ("app-control", app_control())]
+}
+
+/// The system's build.
+pub(crate) fn release() -> Option<String> {
+    winreg::HKLM.open_subkey(VERSION).ok()?.get_value("CurrentBuild").ok()
+}
+
+/// Smart App Control first watches a machine for some weeks, and may then switch itself on.
+fn app_control() -> Result<String, String> {
+    match winreg::HKLM.open_subkey(CODE_POLICY).and_then(|key| key.get_value("VerifiedAndReputablePolicyState")) {
+        Ok(1_u32) => Err("Smart App Control is on, and may stop this unsigned program at any start.".into()),
+        Ok(2) => Err("Smart App Control is on trial. If it switches itself on, this program may not start.".into()),
+        _ => Ok("Smart App Control is off.".into()),
+    }
 }
 
 fn keys(data: &Path) -> Result<String, String> {
@@ -31,9 +53,9 @@ fn keys(data: &Path) -> Result<String, String> {
     Ok("The keys' access lists admit no group of other users.".into())
 }
 
-fn firewall() -> Result<String, String> {
-    let key = winreg::HKLM.open_subkey(RULES).map_err(|why| format!("The firewall's rules cannot be read: {why}"))?;
-    judge(key.enum_values().flatten().flat_map(|(_, rule)| String::from_reg_value(&rule)))
+fn rules() -> std::io::Result<Vec<String>> {
+    let key = winreg::HKLM.open_subkey(RULES)?;
+    Ok(key.enum_values().flatten().flat_map(|(_, rule)| String::from_reg_value(&rule)).collect())
 }
 
 fn judge(rules: impl Iterator<Item = String>) -> Result<String, String> {
@@ -56,13 +78,18 @@ fn service() -> Result<String, String> {
     let ask = || {
         let manager = ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?;
         let service = manager.open_service(SERVICE, ServiceAccess::QUERY_STATUS | ServiceAccess::QUERY_CONFIG)?;
-        windows_service::Result::Ok((service.query_status()?.current_state, service.query_config()?.start_type))
+        let config = service.query_config()?;
+        let is_own = config.account_name.is_some_and(|it| it.eq_ignore_ascii_case(format!(r"NT SERVICE\{SERVICE}")));
+        windows_service::Result::Ok((service.query_status()?.current_state, config.start_type, is_own))
     };
     match ask() {
-        Ok((ServiceState::Running, ServiceStartType::AutoStart)) => {
+        Ok((ServiceState::Running, _, false)) => {
+            Err("The service lacks its own account, and may read your keys.".into())
+        }
+        Ok((ServiceState::Running, ServiceStartType::AutoStart, _)) => {
             Ok("The service runs, and starts with the machine.".into())
         }
-        Ok((ServiceState::Running, _)) => {
+        Ok((ServiceState::Running, ..)) => {
             Err("The service does not start with the machine: run 'potluck join'.".into())
         }
         Ok(_) => Err("The service does not run: 'potluck join' starts it.".into()),
