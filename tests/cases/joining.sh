@@ -24,6 +24,25 @@ founds() { enters "$1" 4811 found; }
 joins() { enters "$1" "$2" join "$(as "${3:-ann}" potluck invite "$1")"; }
 words() { grep -oE '[0-9]+\. [a-z]+' "$1.txt" | sort -n | cut -d' ' -f2 | xargs; }
 
+case_a_join_asks_for_the_test_notice_and_tells_of_sleep() {
+    needs python3
+    founds ann
+    mkdir -p bob/Photos bin
+    # As on a Mac, the notice seems to go out. As in GNOME, the machine sleeps after 15 minutes.
+    printf '#!/bin/sh\necho "$@" >>%s/shown\n' "$here" | install /dev/stdin bin/osascript
+    printf '#!/bin/sh\ncase $3 in *-type) echo suspend ;; *) echo 900 ;; esac\n' | install /dev/stdin bin/gsettings
+    export PATH=$here/bin:$PATH XDG_CURRENT_DESKTOP=ubuntu:GNOME
+    ends 0 as bob at_terminal 'type word ([0-9]+) ' WORD 'Did you see it' n -- potluck join "$(as ann potluck invite bob)" \
+        --no-service --listen "$loopback:4812" --http off --space 1GB --folder Photos --no-backup
+    says 'warning: this machine sleeps after 15m'
+    says 'warning: you will not hear'
+    grep 'a test' shown
+    ends 0 as bob potluck node doctor
+    says '^  potluck [0-9.]+ linux [0-9.]+ \w+ sleep=FLAW way=\w+ up=2/2 open=[0-9]$'
+    ends 1 potluck node doctor --data nowhere
+    says 'node=silent$'
+}
+
 case_two_commands_at_a_terminal_make_the_first_snapshot() {
     needs python3
     founds ann

@@ -94,6 +94,11 @@ impl Listener for Context<'_> {
                 failure::text(&why.into())
             )),
             Notice::NeedsSudo => screen.note("the node runs as a system service, so sudo may ask for your password"),
+            Notice::Sleeps(warning) => screen.warn(warning),
+            Notice::Unseen => screen.warn(
+                "you will not hear if your backups stop. Allow notices from Script Editor under System Settings, \
+                 Notifications, and try again with 'potluck notify'. That command also sets up mail or ntfy",
+            ),
             Notice::Joining => _ = screen.remark("Joining the cluster."),
             Notice::CutOff { data } => {
                 let doctor = node_command("doctor", data);

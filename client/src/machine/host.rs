@@ -62,6 +62,10 @@ pub(crate) enum Notice<'a> {
     OwnKeyAtNight(MachineError),
     /// The next steps call sudo, which may ask for a password.
     NeedsSudo,
+    /// The machine gives space, and falls asleep. The text says when, and where to change that.
+    Sleeps(String),
+    /// The user has not seen the desktop's test notice.
+    Unseen,
     /// The node redeems its token now.
     Joining,
     /// The node in `data` runs, and reaches no other member.

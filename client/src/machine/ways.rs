@@ -19,6 +19,7 @@ use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, Opens, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
+use potluck_proto::notice::Targets;
 use potluck_proto::text::{bare, same_name};
 
 pub(crate) use self::door::{in_the_house, second_door};
@@ -234,7 +235,7 @@ async fn finish<'a, G: Guide>(
     join: Join<'a>,
     mut answers: Answers,
 ) -> Result<Arrived<'a>, G::Error> {
-    let options = choose(asker, wishes, &join, &mut answers)?;
+    let (options, is_new) = (choose(asker, wishes, &join, &mut answers)?, !join.vault.is_set_up());
     let about = match join.start_node(&options)? {
         Some(about) => Some(door::settle(host, asker, &join, about, wishes)?),
         None => None,
@@ -261,6 +262,9 @@ async fn finish<'a, G: Guide>(
     let mut joined = Box::pin(join.run(about, &options, hand_over)).await?;
     let restores_only = options.folders.is_empty();
     Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
+    if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_proto::os::sleep_warning()) {
+        host.listener.tell(Notice::Sleeps(warning));
+    }
     let recovers = Recovery::is_pending(&join.vault);
     if answers.found.is_some() {
         joined.former_latest = None;
@@ -268,7 +272,21 @@ async fn finish<'a, G: Guide>(
     if recovers {
         crate::agent::folder::AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
     }
+    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !are_notices_seen(asker).await? {
+        host.listener.tell(Notice::Unseen);
+    }
     Ok(Arrived { join, options, joined, recovers, locked_out: answers.found.and_then(|found| found.locked_out) })
+}
+
+/// Tries the desktop's notices where only a person can tell that they work, if there is one.
+async fn are_notices_seen<G: Guide>(asker: &Asker<'_, G>) -> Result<bool, G::Error> {
+    if !asker.asks || !potluck_notify::desktop_needs_witness() {
+        return Ok(true);
+    }
+    let mut desktop = Targets::default();
+    desktop.desktop = true;
+    let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
+    Ok(is_sent && asker.until(Question::Seen, |answer| Ok(answer.yes))?)
 }
 
 /// Asks for all that the user has not said.

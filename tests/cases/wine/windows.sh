@@ -49,7 +49,8 @@ case_join_installs_a_service_an_agent_and_a_page_and_leave_removes_them() {
     win join "$token" --yes --sheet sheet.txt | cat
     win join --yes --space 3GB --no-backup
     same "$(grep '|add|' c/netsh.log)" \
-        'advfirewall|firewall|add|rule|name=potluck-node|dir=in|action=allow|protocol=UDP|program=C:\Program Files\Potluck\potluck.exe'
+        "$(printf 'advfirewall|firewall|add|rule|name=potluck-node|dir=in|action=allow|protocol=%s|program=%s\n' \
+            UDP 'C:\Program Files\Potluck\potluck.exe' TCP 'C:\Program Files\Potluck\potluck.exe')"
     test -f "$user/AppData/Local/potluck/default/device.key"
     shows 'Potluck.potluck.exe" --home .* agent start' there reg query "$logon"
     ends 0 win ls -R --snapshot latest

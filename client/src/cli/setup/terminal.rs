@@ -209,6 +209,9 @@ impl Guide for Terminal<'_> {
                 let question = format!("How much space do you give? Up to {}{none}", human::size(outlook.free));
                 *answer.text = line(&question, &ByteSize(outlook.default).to_string())?;
             }
+            Question::Seen => {
+                answer.yes = prompt::yes("Potluck has just sent you a test notice. Did you see it?", true)?
+            }
             Question::Router => {
                 let question = "Friends must reach this machine from outside. May Potluck ask your router for its address \
                                 and a port?";

@@ -11,7 +11,7 @@ use crate::machine::job::launchd_job;
 const RESIDENT: &str = "<key>RunAtLoad</key>\n  <true/>\n  <key>ThrottleInterval</key>\n  <integer>30</integer>\n  \
                         <key>KeepAlive</key>\n  <dict><key>SuccessfulExit</key><false/></dict>";
 
-fn user_home() -> PathBuf {
+pub(super) fn user_home() -> PathBuf {
     std::env::home_dir().unwrap_or_default()
 }
 
@@ -20,10 +20,10 @@ pub(crate) fn service_data() -> PathBuf {
 }
 
 pub(crate) fn service_log() -> String {
-    "~/Library/Logs/potluck-node.log".into()
+    "~/Library/Logs/potluck-node*.log".into()
 }
 
-fn launchctl(words: &[&str]) -> Result<String, MachineError> {
+pub(super) fn launchctl(words: &[&str]) -> Result<String, MachineError> {
     let done = Command::new("/bin/launchctl")
         .args(words)
         .stdin(Stdio::null())

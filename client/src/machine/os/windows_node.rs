@@ -144,7 +144,10 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
     access::lend_service(user).map_err(step("cannot let you start the service"))?;
     // There is no rule the first time.
     let _ = firewall("delete", "");
-    firewall("add", &format!(" dir=in action=allow protocol=UDP program={}", quoted(&[&program])))?;
+    // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
+    for protocol in ["UDP", "TCP"] {
+        firewall("add", &format!(" dir=in action=allow protocol={protocol} program={}", quoted(&[&program])))?;
+    }
     if update.is_some() && is_active() { start(0, true, drop) } else { Ok(()) }
 }
 

@@ -60,6 +60,8 @@ pub(crate) enum Question<'a> {
     Link { link: &'a str, target: &'a str },
     /// The space to give, as `text`.
     Space(&'a Outlook),
+    /// Whether the desktop has just shown a test notice: `yes`.
+    Seen,
     /// Whether the router may be asked for a port: `yes`.
     Router,
     /// The home's outside `address`, if any. `forward` says what to do in the router.

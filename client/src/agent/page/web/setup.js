@@ -202,6 +202,7 @@ function screenOf(/** @type {Question} */ question) {
     case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
     case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);
     case "link": return yesOrNo("A link leads elsewhere", `${question.link} is a link to ${question.target}.`, ["Keep that too", "Leave it out"]);
+    case "seen": return yesOrNo("Potluck has sent you a test notice", "Did you see it, at the edge of the screen?", ["Yes", "No"]);
     case "router": return yesOrNo("Friends must reach this machine", "May Potluck ask your router for its address and a port?", ["Yes", "No, I open the port myself"]);
     case "door": return {
       title: "The way in from other houses",

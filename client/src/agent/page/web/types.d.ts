@@ -51,7 +51,7 @@ export interface Listed { name: string; time_ms: number; bytes: number; folders:
 
 /** See `machine/ways/guide.rs`. */
 export type Question =
-  | { ask: "way" } | { ask: "address" } | { ask: "router" }
+  | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
   | { ask: "earlier"; name: string }
   | { ask: "words"; needs_address: boolean }
   | { ask: "computer"; computers: Listed[]; asks_which: boolean }
