@@ -4,9 +4,7 @@ name: potluck
 
 x-node: &node
   image: potluck
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 30s
   cap_drop: [ALL]
@@ -18,6 +16,10 @@ x-environment: &environment
 services:
   node1:
     <<: *node
+    # Only this service builds the image. Several builds of one tag collide.
+    build:
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
     hostname: node1
     environment: {<<: *environment, POTLUCK_ADVERTISE: "172.30.47.11:4701", POTLUCK_ZONE: one}
     volumes: ["node1:/data"]

@@ -40,6 +40,8 @@ spec:
         runAsUser: 4701
         runAsGroup: 4701
         fsGroup: 4701
+        # Otherwise each start would open the node's keys to the group.
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       # Two nodes on one machine fail together.
       affinity:
