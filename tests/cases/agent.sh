@@ -134,7 +134,12 @@ case_notices_reach_servers_as_they_really_are() {
         potluck notify --ping off --mail 'Ann <ann@home.test>' --smtp "$loopback:1025"
     heard 1 '^greeting.*"name": "home.test", "id": "<\w+@home.test>", "user": "ann@home.test"'
     potluck notify --smtp-user 'a:b' --smtp-password se/cret
-    heard 1 '"user": "a:b"'
+    potluck notify --smtp "smtps://$loopback:8025"
+    heard 2 '"user": "a:b"'
+    ends 1 potluck notify --smtp-password wrong
+    says 'refuses the user or the password'
+    ends 2 potluck notify --webhook "http://a:se/cret@$loopback:8080/hook"
+    says %2F
     potluck notify --smtp "smtps://ann:se/cret@$loopback:8025"
     SSL_CERT_FILE=/dev/null ends 1 potluck notify
     ends 2 potluck notify --smtp "ann:se/cret@$loopback:smtp"

@@ -45,6 +45,7 @@ pub struct TargetFlags {
 impl TargetFlags {
     /// The targets with these changes, if all addresses are well formed.
     pub fn over(&self, mut targets: Targets) -> Result<Targets, NotifyError> {
+        let former = targets.smtp.parse().ok();
         let Targets { mail, mail_from, smtp, ntfy, webhook, ping, .. } = &mut targets;
         let given = [&self.mail, &self.mail_from, &self.smtp, &self.ntfy, &self.webhook, &self.ping];
         for (field, given) in [mail, mail_from, smtp, ntfy, webhook, ping].into_iter().zip(given) {
@@ -53,14 +54,15 @@ impl TargetFlags {
             }
         }
         if !targets.smtp.is_empty() && (self.smtp.is_some() || self.smtp_password.is_some()) {
-            targets.smtp = self.server(&targets).map_err(|why| NotifyError { channel: Channel::Mail, why })?;
+            targets.smtp = self.server(&targets, former).map_err(|why| NotifyError { channel: Channel::Mail, why })?;
         }
         crate::check(&targets).map(|()| targets)
     }
 
-    /// The server's address with the login that is given.
-    fn server(&self, targets: &Targets) -> Result<String, String> {
+    /// The server's address with the login that is given. The `former` login stays with its host.
+    fn server(&self, targets: &Targets, former: Option<Server>) -> Result<String, String> {
         let mut server: Server = targets.smtp.parse()?;
+        server.login = server.login.or(former.filter(|it| it.host == server.host).and_then(|it| it.login));
         if let Some(password) = &self.smtp_password {
             let known = self.smtp_user.as_deref().map(|user| trimmed(user).to_owned());
             let user = match known.or(server.login.take().map(|(user, _)| user)) {

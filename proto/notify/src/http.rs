@@ -40,6 +40,9 @@ pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, St
     let (plain, authorization) = (format!("{scheme}://{host}{path}"), encoded.map(|login| format!("Basic {login}")));
     match plain.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
         None => Err("write an address that begins with https:// or http://".into()),
+        Some(uri) if uri.port().is_none() && uri.host() != Some(host) => {
+            Err("its port is no number. In a password, write / ? # as %2F %3F %23".into())
+        }
         Some(uri) if channel == Channel::Ntfy && uri.path() == "/" => Err("the address must end in the topic".into()),
         Some(_) => Ok(Address { plain, authorization }),
     }

@@ -52,7 +52,10 @@ pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Resul
         };
         tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())?
     };
-    let sent = tokio::time::timeout(DEADLINE, sending).await.unwrap_or_else(|_| Err("no answer in time".into()));
+    let advice =
+        if channel == Channel::Mail { "; if that port speaks TLS at once, write smtps://HOST:PORT" } else { "" };
+    let sent =
+        tokio::time::timeout(DEADLINE, sending).await.unwrap_or_else(|_| Err(format!("no answer in time{advice}")));
     sent.map_err(|why| NotifyError { channel, why: why.replace(char::is_control, " ").chars().take(300).collect() })
 }
 

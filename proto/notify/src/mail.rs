@@ -10,6 +10,14 @@ use potluck_proto::notice::{Notice, Targets};
 
 use crate::server::{Security, Server};
 
+/// What to do about an error that has these words.
+const ADVICE: [(&str, &str); 4] = [
+    ("(530)", "the server wants a user and a password"),
+    ("(535)", "the server refuses the user or the password"),
+    ("STARTTLS is not supported", "that port has no TLS: try 587 or 465"),
+    ("invalid peer certificate", "this system does not trust the server's certificate for that name"),
+];
+
 pub(crate) fn check(targets: &Targets) -> Result<(), String> {
     envelope(targets).and(targets.smtp.parse::<Server>()).map(drop)
 }
@@ -21,7 +29,11 @@ pub(crate) fn send(targets: &Targets, notice: &Notice) -> Result<(), String> {
     let letter = letter.subject(&notice.title).message_id(Some(id)).header(ContentType::TEXT_PLAIN);
     let letter = letter.body(notice.text.clone()).map_err(|error| error.to_string())?;
     let sent = transport(targets.smtp.parse()?, domain).and_then(|server| server.send(&letter));
-    sent.map(drop).map_err(|error| error.to_string())
+    sent.map(drop).map_err(|error| {
+        let said = error.to_string();
+        let advice = ADVICE.iter().find(|(sign, _)| said.contains(sign));
+        advice.map_or_else(|| said.clone(), |(_, advice)| format!("{advice} ({said})"))
+    })
 }
 
 fn mailbox(text: &str) -> Result<Mailbox, String> {
