@@ -301,6 +301,8 @@ case_the_agent_serves_the_manuals_pages_one_after_the_other() {
     potluck serve s3 --listen "$loopback" --agent
     ends 2 potluck serve restic --listen "$loopback" --append-only --agent
     says 'also serves webdav'
+    ends 1 potluck serve s3 --listen 203.0.113.9 --agent
+    says 'no address of this machine'
     gets 405 GET "http://$loopback:4852/"
     says 'file manager'
     export RCLONE_CONFIG=$here/rclone.conf

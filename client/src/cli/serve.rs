@@ -208,6 +208,12 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Set
     if context.options.limit_upload.or(context.options.limit_download).is_some() {
         return refuse("the agent's gateway has no speed limit: set one in the program that calls it");
     }
+    // A slip must not interrupt the gateway that runs.
+    if let Some((_, address)) =
+        settings.listen.iter().find(|(_, at)| std::net::TcpListener::bind((at.ip(), 0)).is_err())
+    {
+        return Err(anyhow::anyhow!("{} is no address of this machine. Nothing was changed", address.ip()));
+    }
     let before = Settings::read(vault)?.unwrap_or_default();
     settings.keep(&before)?;
     recall(vault).await?;

@@ -62,8 +62,9 @@ pub(super) fn check(head: &Parts) -> Outcome {
         }
         _ => None,
     };
-    let signed = signed
-        .ok_or_else(|| Fault::denied("sign each request once, with AWS4-HMAC-SHA256: see 'potluck serve key'"))?;
+    let signed = signed.ok_or_else(|| {
+        Fault::denied("sign each request once, with a key from 'potluck serve key' and signature version 4 (s3v4)")
+    })?;
     // s3s copies a header as often as the list names it.
     let mut names = HashSet::new();
     if !signed.split(';').all(|name| names.insert(name)) {
