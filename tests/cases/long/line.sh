@@ -42,7 +42,10 @@ timed() {
 }
 # 'status' exits with 8, as this computer has no backup.
 status() { ends 8 potluck status; }
-percentile() { sort -n "$1.ms" | awk -v name="$1" '{ all[NR] = $1 } END { printf ", %s %.1f s (%d)", name, all[int(NR * 0.99 + 0.999)] / 1000, NR }'; }
+percentiles() {
+    sort -n "$1.ms" | awk -v name="$1" '{ all[NR] = $1 / 1000 }
+        END { printf "; %s %.1f and %.1f s", name, all[int(NR / 2) + 1], all[int(NR * 0.99 + 0.999)] }'
+}
 
 at_home() {
     key client
@@ -61,8 +64,8 @@ at_home() {
     wait $upload
     if [ "$1" = by_restic ]; then restic dump latest film; else potluck cat box/film; fi | cmp - film
     {
-        printf '%s: %d %% of the line; 99 of 100 within' "$1" $(((MIB << 20) * 100000 / LINE / $(<upload.ms)))
-        for kind in list write status; do percentile $kind; done
+        printf '%s: %d %% of the line. Of %d rounds, the median and the 99th percentile' "$1" $(((MIB << 20) * 100000 / LINE / $(<upload.ms))) $round
+        for kind in list write status; do percentiles $kind; done
         echo
     } >>"${LINE_FIGURES:-/dev/stderr}"
 }
