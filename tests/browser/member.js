@@ -304,7 +304,7 @@ test("strangers get nothing, no file runs, and no request sets a command", async
   assert.equal((await call({ call: "save", settings: { ...settings, metrics: at("ran") }, selection: sly })).status, 200);
   potluck("run", "keys/default/nightly.toml");
   assert(!fs.existsSync(at("ran")));
-  assert.match(`${read("keys/default/agent.toml")}`, /metrics = "".*me:hidden@/s);
+  assert.match(`${read("keys/default/agent.toml")}`, /metrics = "".*home:hidden%20/s);
 });
 
 test("with machines down, putting back can be cancelled and the verdict says so", async () => {

@@ -66,7 +66,8 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
     };
     const opener = plainButton(() => attempt(said, toggle), "▶");
     Object.assign(opener, { ariaLabel: `Folders in ${name}`, ariaExpanded: "false" });
-    if (isOpen) opener.click();
+    // A click would also wipe what the form has just said.
+    if (isOpen) toggle().catch((error) => attempt(said, () => Promise.reject(error)));
     if (path !== "/") {
       queueMicrotask(() => inTurn(async () => {
         const found = bytes.offsetParent && (await call("size", { path }).catch(() => null));
