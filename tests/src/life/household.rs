@@ -83,7 +83,7 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
             let room =
                 ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
-            judge.hear(day, &folder, (room, desk.processes.ahead_ms != 0), notices);
+            judge.hear(day, (&folder, &before), (room, desk.processes.ahead_ms != 0), notices);
             desk.processes.ahead_ms = 0;
             if Journal::read(&desk.vault).runs.last().map(|run| run.begun_ms) != runs {
                 judge.after_backup(&mut desk, &folder, before).await?;

@@ -56,6 +56,13 @@ pub(super) struct Expected {
     pub(super) databases: Vec<(PathBuf, i64)>,
 }
 
+impl Expected {
+    /// Whether a version has vanished. One that has only moved has not.
+    pub(super) fn lacks(&self, version: &Version) -> bool {
+        self.files.values().all(|other| other.number != version.number)
+    }
+}
+
 pub(super) struct Folder {
     top: PathBuf,
     rng: StdRng,
@@ -67,8 +74,6 @@ pub(super) struct Folder {
     keeps_music: bool,
     /// The first and the last day of each.
     pub(super) troubles: BTreeMap<Trouble, (u32, u32)>,
-    /// The last day on which many files were deleted or rewritten.
-    pub(super) lost_on: Option<u32>,
 }
 
 impl Folder {
@@ -85,7 +90,6 @@ impl Folder {
             databases,
             keeps_music: false,
             troubles,
-            lost_on: None,
         };
         for (place, count) in [("home/Letters", 25), ("home/Photos", 25), ("disk/Archive", 5), ("music", 3)] {
             (0..count).try_for_each(|_| folder.add(place, 600))?;
@@ -176,14 +180,12 @@ impl Folder {
     }
 
     pub(super) fn delete_many(&mut self) -> std::io::Result<()> {
-        self.lost_on = Some(self.day);
         let count = self.rng.random_range(3..30);
         self.below("home/Photos").iter().take(count).try_for_each(|path| self.remove(path))
     }
 
     /// Malware overwrites all letters, and may rename them.
     pub(super) fn scramble(&mut self) -> std::io::Result<()> {
-        self.lost_on = Some(self.day);
         let renames = self.rng.random();
         for path in self.below("home/Letters") {
             self.remove(&path)?;

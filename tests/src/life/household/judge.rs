@@ -22,6 +22,9 @@ use crate::life::processes::{field, objects};
 
 const KEPT_DAYS: u32 = 90;
 
+/// The manual calls ten files many. Two of those may be a link and a database's log, which have no version here.
+const MANY: usize = 8;
+
 /// The agent takes the growth from its last week of runs, and the machine may be off for another.
 const GROWTH_DAYS: u32 = 16;
 
@@ -41,7 +44,7 @@ pub(super) struct Judge {
     /// The last day with each trouble, and the last with a wrong clock.
     troubled: BTreeMap<Trouble, u32>,
     wrong_clock_on: Option<u32>,
-    /// The first day after the last large loss on which the machine was on.
+    /// The last day on which many files of the last backup were gone.
     loss_seen_on: Option<u32>,
     /// The last notice of a gap, and the last warning that vanished files go early.
     told_on: Option<u32>,
@@ -67,14 +70,14 @@ impl Judge {
     pub(super) fn hear(
         &mut self,
         day: u32,
-        folder: &Folder,
+        (folder, now): (&Folder, &Expected),
         (room, is_clock_wrong): (u64, bool),
         notices: Vec<Notice>,
     ) {
         self.day = day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
-        if folder.lost_on > self.loss_seen_on {
+        if self.stored.values().filter(|version| now.lacks(version)).count() >= MANY {
             self.loss_seen_on = Some(day);
         }
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
@@ -135,10 +138,8 @@ impl Judge {
         lacking.extend(torn.map(|(path, _)| path.clone()));
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
         self.judge_gaps(folder, &lacking, &answer, &field(&status, "gaps"));
-        // A file that has only moved has not vanished.
-        let is_gone = |version: &Version| before.files.values().all(|other| other.number != version.number);
         for (path, version) in std::mem::replace(&mut self.stored, stored) {
-            if is_gone(&version) && self.stored.get(&path) != Some(&version) {
+            if before.lacks(&version) && self.stored.get(&path) != Some(&version) {
                 self.vanished.push((path, version, self.day));
             }
         }
@@ -147,11 +148,18 @@ impl Judge {
 
     /// `lacking` has the files that did not come back.
     fn judge_gaps(&mut self, folder: &Folder, lacking: &[PathBuf], answer: &Value, gaps: &Value) {
-        let first_day = |path: &PathBuf| (path.clone(), self.lacking_since.get(path).copied().unwrap_or(self.day));
-        self.lacking_since = lacking.iter().map(first_day).collect();
+        // A link is one gap for as long as the backups meet it, whatever lies behind it.
+        let link = folder.place_of(Trouble::Link);
+        let gap = |path: &PathBuf| if path.starts_with(&link) { link.clone() } else { path.clone() };
+        let first_day = |gap: PathBuf| (gap.clone(), self.lacking_since.get(&gap).copied().unwrap_or(self.day));
+        self.lacking_since = lacking.iter().map(gap).map(first_day).collect();
         let since = |path: &PathBuf| {
             let trouble = folder.troubles.iter().find(|(trouble, _)| path.starts_with(folder.place_of(**trouble)));
-            trouble.map_or(self.lacking_since[path], |(_, (first, _))| *first)
+            let first = self.lacking_since[&gap(path)];
+            trouble.map_or(
+                first,
+                |(trouble, (begun, _))| if *trouble == Trouble::Link { first.min(*begun) } else { *begun },
+            )
         };
         if let Some(path) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
             self.fault("a file is lacking, and no notice has come", text(path));
