@@ -50,6 +50,9 @@ case_a_script_hears_that_it_makes_a_second_vault() {
 
 case_a_new_member_sees_what_space_brings_and_may_give_none() {
     club
+    # The offers depend on the free space.
+    mkdir home/dan
+    mount -t tmpfs -o size=8G disk home/dan
     house dan
     has dan Photos/cat.jpg "$(seq 300000)"
     token=$(at ann potluck invite)

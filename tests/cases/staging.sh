@@ -354,7 +354,8 @@ case_a_staging_whose_disk_is_absent_is_an_error() {
 }
 
 case_a_mount_starts_without_the_cluster() {
-    vault
+    # The cache leaves the last gigabytes of a large disk alone, and this machine may have no more.
+    small_disk 1G
     noise 1M >f/read
     potluck put -qr f d
     mounted m --refresh 1s
