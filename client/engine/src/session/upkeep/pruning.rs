@@ -206,7 +206,8 @@ impl Session {
     }
 
     async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
-        let (reader, keys) = (self.reader(state), &self.inner.keys);
+        // Each commit costs a round trip, and a gateway makes many.
+        let (reader, keys) = (if is_thorough { self.reader(state) } else { self.catalog_reader() }, &self.inner.keys);
         let same = ListedSnapshot::identity;
         let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
