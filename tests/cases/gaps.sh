@@ -242,3 +242,35 @@ case_a_member_who_has_agreed_is_named_when_its_backups_stop() {
     says '"cause": ?"friend"'
     says 'more than three days by: '
 }
+
+# after_a_full_share COMMAND...: two of three files change and find no room for two nights. The command runs before the
+# third night, which has room.
+after_a_full_share() {
+    vault
+    printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml
+    touch keys/default/agent.toml
+    echo old | tee f/mail >f/index
+    quota 8MB
+    potluck agent work
+    grow
+    potluck agent work
+    potluck agent work
+    ends 3 potluck gaps
+    says 'f/mail'
+    "$@"
+    quota 200MB
+    potluck agent work
+    ends 0 potluck gaps
+    ends 0 potluck agent log
+}
+grow() { for file in mail index; do head -c 9M /dev/urandom >f/$file; done; }
+
+case_files_that_change_each_day_are_no_loss_when_room_returns() {
+    after_a_full_share grow
+    never_says 'deleted or rewritten'
+}
+
+case_files_that_were_rewritten_once_are_a_loss_when_room_returns() {
+    after_a_full_share true
+    says '2 files were deleted or rewritten'
+}

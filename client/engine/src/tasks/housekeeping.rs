@@ -321,7 +321,10 @@ impl Housekeeping<'_> {
             (|kept: &ListedSnapshot| self.session.reader(&state.at(&kept.snapshot)).with_catalog(), Vec::new());
         for ((older, before), folders) in groups {
             let row = (before.map(|at| reader(earlier[at])), reader(earlier[older]), reader(new));
-            let files = losses::large_loss(self.session, (row.0.as_ref(), &row.1, &row.2), &folders).await?;
+            let middle = &earlier[older].snapshot;
+            let stand_ins = losses::StandIns::of(&self.session.gaps(state, middle).await, middle.time_ms);
+            let files =
+                losses::large_loss(self.session, (row.0.as_ref(), &row.1, &row.2), &stand_ins, &folders).await?;
             losses.extend((files > 0).then_some((earlier[older], files)));
         }
         Ok(losses)

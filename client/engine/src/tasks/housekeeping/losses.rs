@@ -9,6 +9,7 @@ use potluck_proto::id::ChunkId;
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::path;
 use crate::vault::tree::Difference;
 
@@ -80,11 +81,29 @@ impl Loss {
 /// Three backups in a row, the oldest first. There may be none before the middle one.
 pub(super) type Row<'a> = (Option<&'a Reader>, &'a Reader, &'a Reader);
 
+/// The files for which a backup has only an earlier version, as they had changed. That version is not settled.
+pub(super) struct StandIns {
+    keys: HashSet<Bytes>,
+    made_ms: u64,
+}
+
+impl StandIns {
+    pub(super) fn of(gaps: &Gaps, made_ms: u64) -> Self {
+        let named = gaps.all().iter().filter(|gap| gap.kind == GapKind::Room && gap.stand_ins > 0);
+        Self { keys: named.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
+    }
+
+    fn has_changed_again(&self, key: &Bytes, new: &Entry) -> bool {
+        self.keys.contains(key) && u64::try_from(new.mtime_ns / 1_000_000).is_ok_and(|ms| ms > self.made_ms)
+    }
+}
+
 /// The files that the last backup has lost in those of these folders whose loss is large. A file that has moved is not
-/// lost, and neither is one that is rewritten all the time.
+/// lost, and neither is one that is rewritten all the time. `stand_ins` are those of the middle backup.
 pub(super) async fn large_loss(
     session: &Session,
     (before, older, newer): Row<'_>,
+    stand_ins: &StandIns,
     folders: &[Bytes],
 ) -> Result<u64, SessionError> {
     let folders = Vec::from_iter(folders.iter().flat_map(path::dir));
@@ -104,7 +123,8 @@ pub(super) async fn large_loss(
         let (Some(old), Some(folder)) = (left, folders.iter().position(|folder| key.starts_with(folder))) else {
             continue;
         };
-        if !has_vanished(session, (older, newer), &difference).await? {
+        let is_restless = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
+        if is_restless || !has_vanished(session, (older, newer), &difference).await? {
             continue;
         }
         let earlier = match before {
