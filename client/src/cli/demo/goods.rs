@@ -59,9 +59,12 @@ impl Goods {
         Ok(Self { folder: Some(folder.into()), exclude: Vec::new(), generated: false })
     }
 
-    /// The source tree that this program was built from, if it still exists, and a generated file.
+    /// The source tree that this program runs from, if any, and a generated file.
     pub(super) fn default_goods() -> Self {
-        let tree = Path::new(env!("CARGO_MANIFEST_DIR")).parent().filter(|tree| tree.join("Cargo.lock").is_file());
+        // A path that is compiled in would make the builds in two folders differ.
+        let places = [std::env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from), std::env::current_exe().ok()];
+        let mut above = places.iter().flatten().flat_map(|place| place.ancestors());
+        let tree = above.find(|tree| tree.join("client/src/cli/demo.rs").is_file());
         Self { folder: tree.map(Path::to_path_buf), exclude: vec!["target".into(), ".git".into()], generated: true }
     }
 
