@@ -17,9 +17,9 @@ mod headers;
 pub mod heads;
 mod helpers;
 pub mod join;
-mod latency;
 pub mod members;
 pub(crate) mod missing;
+mod nearby;
 mod placing;
 mod proving;
 mod quorum;
@@ -89,6 +89,7 @@ pub struct Cluster {
     cache: Arc<Cache>,
     unnamed: Arc<Unnamed>,
     helpers: Arc<helpers::Helpers>,
+    nearby: Arc<nearby::Nearby>,
     /// See [`Cluster::vital_zone`].
     vital_zone: Arc<OnceLock<String>>,
 }
@@ -107,6 +108,7 @@ impl Cluster {
             cache: Arc::new(cache),
             unnamed: Arc::default(),
             helpers: Arc::default(),
+            nearby: Arc::default(),
             vital_zone: Arc::default(),
         }
     }

@@ -8,8 +8,9 @@
 //! on files, and `upkeep` on the whole vault.
 
 mod clock;
+pub mod copies;
 mod environment;
-pub mod error;
+mod error;
 pub(crate) mod history;
 mod keyring;
 mod local;
@@ -46,6 +47,8 @@ pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
 pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::choices::Choices;
+#[doc(hidden)]
+pub use self::local::copies::{Copies, KeptCopy};
 pub use self::local::home::{Home, HomeError, VaultFolder};
 pub use self::local::previews::Preview;
 pub use self::outage::OUTAGE;
@@ -57,8 +60,12 @@ pub use self::read::read_ahead::ReadAhead;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
+#[doc(hidden)]
+pub use self::setup::folders::Opener;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
+#[doc(hidden)]
+pub use self::upkeep::copies::{UpdateError, Updated};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
 pub use self::upkeep::lost_state::LostState;
@@ -109,6 +116,8 @@ struct Inner {
     readers: Arc<read::Shared>,
     former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<Outage>,
+    /// Holds the `folder` of a session that has only copies.
+    scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     host: String,
     nightlies: OnceLock<Vec<DeviceId>>,
     profile: Mutex<home::VaultSettings>,
@@ -170,6 +179,7 @@ impl Session {
     /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
     /// reads work without the cache.
     pub fn cache_on_disk(&self, bytes: u64) -> std::io::Result<()> {
+        let bytes = if self.has_only_folders() { 0 } else { bytes };
         self.inner.fetcher.cache_on_disk(&self.inner.folder.path().join("cache"), bytes)
     }
 
@@ -278,6 +288,7 @@ impl Session {
         self.inner.fetcher.settle().await;
         // Do not wait for calls still in flight.
         self.inner.endpoint.close(Duration::ZERO).await;
+        self.inner.scratch.lock().take();
     }
 }
 

@@ -68,6 +68,13 @@ impl Executor {
         Self(Way::Timed(owed_ms))
     }
 
+    /// One of the same kind with so many threads of its own, for work that may hang.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn apart(&self, limit: usize) -> Self {
+        if matches!(self.0, Way::Threads(..)) { Self::threads(limit) } else { self.clone() }
+    }
+
     /// Runs `work` and gives its result. Work that has begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ExecutorError> {
         let Way::Threads(slots, _) = &self.0 else {

@@ -26,6 +26,8 @@ pub fn run(data: &[u8]) {
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
     let _ = Commit::decode(data, container);
+    let state = [b"potstate", data].concat();
+    let _ = potluck_engine::copy::Saved::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());
     let (secret, keys) = &*KEYS;
     let _ = RootPointer::open(keys, data);
     // The last epoch is the cheapest to derive.

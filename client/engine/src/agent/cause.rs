@@ -24,6 +24,8 @@ pub enum Cause {
     Friend,
     Joined,
     Words,
+    Copy,
+    Version,
 }
 
 impl Cause {
@@ -54,6 +56,8 @@ impl Cause {
             Self::Friend => ("friend", "a friend's backups have stopped"),
             Self::Joined => ("joined", "a machine has joined"),
             Self::Words => ("words", "do you still have your recovery sheet?"),
+            Self::Copy => ("copy", "your copy is old"),
+            Self::Version => ("version", "your friends run a newer Potluck"),
         }
     }
 }

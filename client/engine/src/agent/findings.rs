@@ -7,6 +7,7 @@ use potluck_proto::verdict::Answer;
 
 use super::{Cause, DAY_MS, HOUR_MS, Hold, Journal, Outcome};
 use crate::human;
+use crate::session::Copies;
 use crate::tasks::housekeeping::{Chores, WARNING_DAYS};
 use crate::tasks::status::newcomers::Newcomer;
 use crate::tasks::status::{OVERDUE_MS, Status};
@@ -117,6 +118,33 @@ impl Findings {
         let is_due = checked_ms.is_some_and(|ms| now_ms.saturating_sub(ms) >= YEAR_MS);
         // One day with a fast clock makes no year.
         self.set(Cause::Words, DAY_MS, is_due.then(|| text.into()));
+    }
+
+    /// Adds that it is time to plug a copy's disk in.
+    pub fn add_copies(&mut self, copies: &Copies, now_ms: u64) {
+        let text = copies.all.values().find(|kept| kept.is_old(now_ms)).map(|kept| match kept.failure {
+            Some(_) => {
+                format!("A copy of your backups has not been updated for a month, and the last try failed. {SEE}")
+            }
+            None => "A copy of your backups has not been updated for a month. Plug its disk in for a while.".into(),
+        });
+        self.set(Cause::Copy, DAY_MS, text);
+    }
+
+    /// Adds the newest version that two members run, if that is newer than this program. One alone may be lying.
+    pub fn add_versions<'a>(&mut self, own: &str, members: impl Iterator<Item = &'a str>) {
+        let parse = |text: &str| {
+            let numbers = text.trim_start_matches("potluck ").split('.').map(|number| number.parse::<u16>().ok());
+            <[u16; 3]>::try_from(numbers.collect::<Option<Vec<_>>>()?).ok()
+        };
+        let mut all = Vec::from_iter(members.filter_map(parse));
+        all.sort_unstable();
+        let newer = all.iter().rev().nth(1).copied().filter(|second| parse(own).is_some_and(|own| own < *second));
+        let text = newer.map(|[major, minor, patch]| {
+            format!("Machines of your club run Potluck {major}.{minor}.{patch}, and this one {own}. Upgrade it when you can.")
+        });
+        let rank = newer.map(|numbers| numbers.iter().fold(0, |rank, number| rank << 16 | u64::from(*number)));
+        self.set_event(Cause::Version, rank, text);
     }
 
     /// Adds that the agent cannot write its own files, so no run can begin.

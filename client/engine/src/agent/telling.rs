@@ -69,7 +69,11 @@ impl Cause {
     }
 
     fn reminder_ms(self) -> u64 {
-        if matches!(self, Self::LeftOut | Self::Sheet | Self::Joined | Self::Words) { 30 * DAY_MS } else { 7 * DAY_MS }
+        match self {
+            Self::Version => 365 * DAY_MS,
+            Self::LeftOut | Self::Sheet | Self::Joined | Self::Words | Self::Copy => 30 * DAY_MS,
+            _ => 7 * DAY_MS,
+        }
     }
 }
 

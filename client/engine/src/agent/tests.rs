@@ -103,3 +103,25 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
         assert!(notices > 10 && journal.runs.len() <= 50, "seed {seed}: {notices}");
     }
 }
+
+#[test]
+fn a_newer_version_is_told_once_two_members_run_it() {
+    let told = |members: &[&str]| {
+        let mut findings = Findings::default();
+        findings.add_versions("0.4.0", members.iter().copied());
+        findings.causes.remove(&Cause::Version).flatten().map(|finding| finding.text)
+    };
+    assert_eq!(told(&["potluck 0.4.0", "potluck 9.0.0", "potluck 0.3.0"]), None);
+    assert_eq!(told(&["potluck 0.5.0 from evil.example"; 2]), None);
+    assert!(told(&["potluck 0.4.0", "potluck 9.0.0", "potluck 0.10.0"]).unwrap().contains("0.10.0"));
+}
+
+#[test]
+fn a_copy_is_missed_after_a_month() {
+    let is_missed = |days: u64| {
+        let (mut findings, copies) = (Findings::default(), r#"{"/c": {"updated_ms": 1}}"#);
+        findings.add_copies(&serde_json::from_str(copies).unwrap(), days * DAY_MS);
+        findings.causes[&Cause::Copy].is_some()
+    };
+    assert_eq!([29, 31].map(is_missed), [false, true]);
+}

@@ -76,7 +76,7 @@ pub enum Event<'a> {
     StillInUse { files: u64, list: &'a Path },
     /// This many files are only in a cloud, and were not read.
     Placeholders(u64),
-    /// The backup skipped a node's store in this folder.
+    /// The backup skipped a node's store, or the blocks of a copy, in this folder.
     NodeStore(&'a Path),
     /// The job skipped this folder, in which a mount shows its vault's snapshots.
     MountedSnapshots(&'a Path),

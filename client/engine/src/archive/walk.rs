@@ -9,6 +9,7 @@ use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
+use crate::copy::{BLOCKS, is_copy};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
@@ -211,6 +212,11 @@ impl<'a> Walk<'a> {
                 // A restored staging folder would make its old changes once more. The others are caches.
                 if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
                     names.retain(|(name, _)| name != CATALOG && !OF_MOUNTS.iter().any(|own| name == own));
+                }
+                // A backup of a copy would grow with each copy of that backup.
+                if folder.origin.is_some() && is_copy(|wanted| names.iter().any(|(name, _)| name == wanted)) {
+                    self.stores.push(folder.path.clone());
+                    names.retain(|(name, _)| name != BLOCKS);
                 }
                 if let Some(mark) = filter.mark(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);

@@ -1,5 +1,7 @@
 //! Makes single calls to nodes, with a concurrency limit and a deadline, and records success or failure.
 
+mod latency;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::pin;
@@ -16,9 +18,9 @@ use rand::rngs::StdRng;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::latency::{HEDGE_MIN, Latency, Pace};
 use super::Members;
 use super::gather::Distance;
-use super::latency::{HEDGE_MIN, Latency, Pace};
 use super::uplink::Uplink;
 
 /// Most concurrent calls per node. A node serves 128 per connection.

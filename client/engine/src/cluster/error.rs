@@ -16,11 +16,11 @@ pub enum ReadError {
         reachable: usize,
     },
     /// No reachable node has a shard of the stripe.
-    #[error("block {} cannot be read: none of {asked} nodes has a piece of it that can be reached", stripe.short())]
+    #[error("block {} cannot be read: {}", stripe.short(), not_found(*asked))]
     NotFound {
         /// The stripe.
         stripe: StripeId,
-        /// Members asked.
+        /// Members asked. It is 0 if folders stand in for the cluster.
         asked: usize,
     },
     /// A data shard is gone, and the writer's parity does not match the data. A reader cannot fix that.
@@ -44,4 +44,11 @@ pub enum ReadError {
     /// This process is stopping, or a decoder failed in a way that no input should cause.
     #[error("reading failed: {0}")]
     Internal(String),
+}
+
+fn not_found(asked: usize) -> String {
+    match asked {
+        0 => "it is missing in these folders, or too many of its pieces are".into(),
+        _ => format!("none of {asked} nodes has a piece of it that can be reached"),
+    }
 }

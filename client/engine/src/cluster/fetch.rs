@@ -112,6 +112,9 @@ impl Cluster {
         if range.is_empty() {
             return Ok(StripeBytes::default());
         }
+        if let Some(parts) = self.read_nearby(stripe, range.clone(), proof == Proof::Now).await? {
+            return Ok(StripeBytes(parts));
+        }
         let header = self.find_header(stripe, Wanted::FirstBlock).await?;
         let data_len = u64::from(header.data_len);
         if range.end > data_len {

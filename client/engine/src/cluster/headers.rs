@@ -48,7 +48,10 @@ pub(super) enum Wanted {
 impl Cluster {
     /// The header of a stripe.
     pub async fn header(&self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
-        self.find_header(stripe, Wanted::Header).await
+        match self.header_nearby(stripe).await? {
+            Some(header) => Ok(header),
+            None => self.find_header(stripe, Wanted::Header).await,
+        }
     }
 
     /// The header of a stripe, from the cache or from any holder.

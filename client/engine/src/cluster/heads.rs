@@ -173,6 +173,9 @@ impl Cluster {
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
+        if let Some((heads, _)) = self.heads_nearby() {
+            return HeadsRead { heads, stale: None, behind: false };
+        }
         let (mut until, mut has_moved) = (Instant::now() + READ_TOTAL, false);
         let (mut heads, mut swept) = (HeadSet::default(), false);
         loop {
@@ -210,6 +213,9 @@ impl Cluster {
 
     /// Guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace period.
     pub async fn former_heads(&self, vault: VaultId) -> Vec<SignedHead> {
+        if let Some((_, former)) = self.heads_nearby() {
+            return former;
+        }
         let list = self.members().view().head_list(&vault);
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };

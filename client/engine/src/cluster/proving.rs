@@ -41,6 +41,9 @@ impl Cluster {
         outlives: Option<u64>,
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<StripeId, Proved> {
+        if self.is_folders() {
+            return self.prove_nearby(stripes).await;
+        }
         let mut proved: BTreeMap<StripeId, Proved> = stripes.iter().map(|id| (*id, Proved::default())).collect();
         let nodes = self.members().view().holders();
         let said: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)

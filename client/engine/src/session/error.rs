@@ -18,6 +18,9 @@ use crate::vault::path::PathError;
 const MORE_ROOM: &str = "Make room with 'potluck forget' and 'potluck prune' (with --now if the vault is locked), \
                          give more space with 'potluck join --space', or ask whoever runs the cluster for more";
 
+const MORE_NODES: &str = "start any node that is off. If there is none, 'potluck check' tells what is lost";
+const MORE_FOLDERS: &str = "give another copy, or the folders of more nodes, with a further --from";
+
 /// Why a session operation failed. The vault is unchanged unless the variant says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
@@ -64,7 +67,7 @@ pub enum SessionError {
     #[error("{}", not_stored(.0))]
     Put(PutError),
     /// Data is currently unavailable.
-    #[error("{0}: start any node that is off. If there is none, 'potluck check' tells what is lost")]
+    #[error("{}: {}", .0, if matches!(.0, ReadError::NotFound { asked: 0, .. }) { MORE_FOLDERS } else { MORE_NODES })]
     Read(ReadError),
     /// Stored bytes are damaged or of another version, or changes break a limit.
     #[error(transparent)]

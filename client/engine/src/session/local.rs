@@ -2,6 +2,7 @@
 
 pub(super) mod catalog;
 pub(super) mod choices;
+pub(super) mod copies;
 pub(super) mod disk_cache;
 pub mod home;
 mod paper;

@@ -47,7 +47,7 @@ impl Outage {
     /// Whether an operation that has just failed still has time for a retry.
     pub(super) fn has_time(&self, until: &mut Until) -> bool {
         let now = Instant::now();
-        now < *until.0.get_or_insert_with(|| now + self.patience.lock().longest)
+        !self.cluster.is_folders() && now < *until.0.get_or_insert_with(|| now + self.patience.lock().longest)
     }
 
     /// Waits between two attempts, with jitter.

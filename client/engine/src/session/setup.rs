@@ -4,6 +4,7 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
+pub(super) mod folders;
 pub(super) mod offline;
 pub(super) mod succession;
 
@@ -31,6 +32,7 @@ use super::error::unless_lost;
 use super::history::state::Heads;
 use super::keyring::Keyring;
 use super::local::catalog::Catalog;
+use super::local::copies::Copies;
 use super::local::home::VaultSettings;
 use super::outage::Outage;
 use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
@@ -598,6 +600,7 @@ pub(super) fn assemble(
         download: env.speed.download,
     });
     cluster.members().add_shortcuts(folder.shortcuts()?);
+    cluster.feed(Copies::of(&folder).all.into_keys().collect());
     let outage = Arc::new(Outage::new(cluster.clone()));
     let catalog = Catalog::new(folder.catalog(), &keys);
     let fetcher = Arc::new(Fetcher::new(cluster.clone(), env.executor.clone(), keys.clone(), outage.clone(), catalog));
@@ -620,6 +623,7 @@ pub(super) fn assemble(
         fetcher,
         readers,
         former: Default::default(),
+        scratch: Default::default(),
         outage,
         host: super::host_name(),
         nightlies: Default::default(),

@@ -2,6 +2,7 @@
 
 pub(super) mod charter;
 pub(super) mod checking;
+pub(super) mod copies;
 pub(super) mod devices;
 pub(in crate::session) mod ending;
 mod last_backups;

@@ -26,6 +26,9 @@ fn second<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
 impl Cluster {
     /// Earlier heads, oldest first, each with the time by which it had reached the nodes, and the newest ripe sweep.
     pub(crate) async fn history(&self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
+        if let Some(history) = self.history_nearby().await {
+            return (history, 0);
+        }
         let (view, id) = (self.members().view(), Bytes::copy_from_slice(vault.as_bytes()));
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault: id, history: true, ..Default::default() });
         let mut nodes = view.ring.head_replicas(&vault);

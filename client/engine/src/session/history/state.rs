@@ -1,12 +1,13 @@
 //! Reads a vault's newest known state and reports how certain it is.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::head::{Causality, SignedHead, VersionVector};
-use potluck_proto::id::{ChunkId, Digest};
+use potluck_proto::id::{ChunkId, Digest, StripeId};
+use potluck_proto::sync::Mutex;
 
 use super::merging::{Joined, Unheard};
 use crate::cluster::{HeadsRead, Stale};
@@ -101,6 +102,16 @@ pub(in crate::session) struct Scratch {
     keys: VaultKeys,
     fetcher: Arc<Fetcher>,
     overlay: HashMap<Digest, Bytes>,
+    /// The stripes that it has read from.
+    stripes: Mutex<BTreeSet<StripeId>>,
+}
+
+/// All that a state was made from.
+pub(in crate::session) struct Origin {
+    /// With the guests' former ones.
+    pub(in crate::session) heads: Vec<SignedHead>,
+    /// The stripes with their commits, and with what their merge has read.
+    pub(in crate::session) stripes: BTreeSet<StripeId>,
 }
 
 /// A placeholder stripe number. In-memory objects are found by hash alone.
@@ -121,10 +132,11 @@ impl Place for InMemory {
 
 impl NodeStore for Scratch {
     async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
-        match self.overlay.get(&pointer.hash) {
-            Some(plain) => Ok(plain.clone()),
-            None => self.fetcher.object(&pointer.sealed()?).await,
+        if let Some(plain) = self.overlay.get(&pointer.hash) {
+            return Ok(plain.clone());
         }
+        let pointer = pointer.sealed()?;
+        self.fetcher.object(&pointer).await.inspect(|_| _ = self.stripes.lock().insert(pointer.stripe))
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
@@ -226,20 +238,23 @@ impl Session {
 
     /// Merges these heads in memory, with the guests' former heads.
     pub(in crate::session) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
-        Box::pin(self.read_state(heads))
+        Box::pin(async { Ok(self.state_and_origin(heads).await?.0) })
     }
 
     pub(in crate::session) fn scratch(&self) -> Scratch {
-        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), overlay: HashMap::new() }
+        let (overlay, stripes) = Default::default();
+        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), overlay, stripes }
     }
 
-    async fn read_state(&self, heads: &Heads) -> Result<State, SessionError> {
+    pub(in crate::session) async fn state_and_origin(&self, heads: &Heads) -> Result<(State, Origin), SessionError> {
         let mut scratch = self.scratch();
         let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
         let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };
-        self.join(&mut scratch, &mut joined, &[&former[..], &heads.heads].concat()).await?;
+        let all = [&former[..], &heads.heads].concat();
+        self.join(&mut scratch, &mut joined, &all).await?;
+        let origin = Origin { heads: all, stripes: std::mem::take(&mut *scratch.stripes.lock()) };
         let freshness = match (&heads.stale, &heads.rollback) {
             (None, _) => joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale),
             (Some(stale), None) => Freshness::PossiblyStale(stale.to_string()),
@@ -247,7 +262,7 @@ impl Session {
         };
         // Without a quorum, an older answer is expected and is not a rollback.
         let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
-        Ok(State {
+        let state = State {
             files: joined.files.as_ref().map_or(0, |root| root.count),
             bytes: joined.files.as_ref().map_or(0, |root| root.size),
             root: joined.files,
@@ -264,7 +279,8 @@ impl Session {
             unread: joined.unread.is_some(),
             unheard: joined.unheard,
             overlay: Arc::new(scratch.overlay),
-        })
+        };
+        Ok((state, origin))
     }
 
     /// Records these heads as seen, if they are new.

@@ -81,6 +81,11 @@ impl Catalog {
         Self { folder, sealing: Sealing::new(&keys.content, &[]), open, has_warned, was_emptied }
     }
 
+    /// Never opens it, for a session whose vault is on a local disk anyway.
+    pub(in crate::session) fn do_without(&self) {
+        self.open.get_or_init(|| None);
+    }
+
     fn opened(&self) -> Option<&Open> {
         self.open.get_or_init(|| Open::at(&self.folder).inspect_err(|error| self.warn(error)).ok()).as_ref()
     }

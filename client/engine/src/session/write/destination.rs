@@ -58,7 +58,11 @@ impl Destination {
                     tracing::info!(%error, "too few nodes can be reached: retrying the upload");
                     self.outage.pause().await;
                 }
-                placed => return placed.map_err(SessionError::Put),
+                Err(error) => return Err(SessionError::Put(error)),
+                Ok(placed) => {
+                    self.cluster.give_to_copies(header, shards).await;
+                    return Ok(placed);
+                }
             }
         }
     }

@@ -1,0 +1,74 @@
+//! Why a copy cannot be read or updated.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::exit::ExitCode;
+use crate::human;
+
+const KEPT: &str = "The copy keeps all that it had";
+
+/// Why a copy cannot be read or updated.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CopyError {
+    #[error("there is no copy at {}: is its disk plugged in?", human::path(.0))]
+    Absent(PathBuf),
+    #[error("{} holds other files: name a new folder, such as {}", human::path(.0), human::path(&_0.join("Potluck")))]
+    NotEmpty(PathBuf),
+    #[error("{} is a copy of another vault, and was not changed", human::path(.0))]
+    OtherVault(PathBuf),
+    #[error("{} is damaged, or a newer Potluck has written it", human::path(.0))]
+    Unknown(PathBuf),
+    #[error("another program is updating the copy at {}", human::path(.0))]
+    Busy(PathBuf),
+    #[error("these folders hold no complete state of the vault with these keys")]
+    NoState,
+    #[error(
+        "the disk with {} is full. {KEPT}. Make room and run this again, or begin a new copy on a larger disk",
+        human::path(.0)
+    )]
+    Full(PathBuf),
+    #[error("{}: {}", human::path(.0), .1)]
+    Io(PathBuf, io::Error),
+    #[error(
+        "{} cannot be fetched now. {KEPT}, and what has come: run this again when more machines are up. \
+         'potluck check' tells whether any data is lost",
+        human::count(*.0, "block")
+    )]
+    Lacking(u64),
+    #[error("the vault's newest state is not certain ({0}). {KEPT}")]
+    Uncertain(String),
+    #[error(
+        "the copy has backups that the cluster has lost, and does not take back ({0}). The copy was not changed: \
+         'potluck vault move --from' puts them into a new vault"
+    )]
+    Ahead(String),
+    #[error("the cluster lacks a state that they have")]
+    Behind,
+    #[error("the disk with {} does not answer. {KEPT}", human::path(.0))]
+    Hangs(PathBuf),
+}
+
+impl CopyError {
+    pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |error| match error.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full(path.into()),
+            _ => Self::Io(path.into(), error),
+        }
+    }
+
+    /// How work ends that fails for this reason.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        match self {
+            Self::Absent(_) | Self::NoState => ExitCode::Missing,
+            Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
+            Self::Unknown(_) | Self::Ahead(_) | Self::Behind => ExitCode::Damaged,
+            Self::Busy(_) => ExitCode::Busy,
+            Self::Full(_) | Self::Io(..) | Self::Hangs(_) => ExitCode::Fault,
+            Self::Lacking(_) | Self::Uncertain(_) => ExitCode::Unavailable,
+        }
+    }
+}

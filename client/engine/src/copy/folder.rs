@@ -1,0 +1,272 @@
+//! The files of a copy. All calls block.
+//!
+//! Only the folder's first making creates a parent, so a disk that is unplugged leaves nothing on its mount point.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use potluck_proto::durable;
+use potluck_proto::id::{Digest, StripeId, VaultId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::text::Text;
+
+use super::error::CopyError;
+use super::state::Saved;
+use crate::os::FileAt;
+
+const MARK: &str = "potluck-copy";
+const TITLE: &str = "potluck copy";
+const VERSION: u16 = 1;
+pub(crate) const BLOCKS: &str = "blocks";
+const STATES: &str = "states";
+const LOCK: &str = "lock";
+
+/// What a stranger needs to read the copy.
+const GUIDES: [(&str, &str); 2] = [("README.txt", include_str!("README.txt")), ("read.py", include_str!("read.py"))];
+
+/// Most bytes of the mark, of a stripe's header, and of a state with a leftover for each of 4 million stripes.
+const MARK_LIMIT: u64 = 4096;
+const HEADER_LIMIT: u32 = 64 << 10;
+const STATE_LIMIT: u64 = 80 << 20;
+
+/// Whether a folder with these names is a copy.
+pub(crate) fn is_copy(has: impl Fn(&str) -> bool) -> bool {
+    has(MARK) && has(BLOCKS) && has(STATES)
+}
+
+/// A folder with a copy of one vault.
+#[derive(Debug, Clone)]
+pub struct CopyFolder {
+    path: PathBuf,
+    vault: VaultId,
+}
+
+/// The names in a folder, which may be missing.
+fn names(folder: &Path) -> Result<Vec<String>, CopyError> {
+    let entries: Vec<_> = match fs::read_dir(folder).and_then(Iterator::collect) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(CopyError::at(folder))?,
+    };
+    Ok(entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect())
+}
+
+fn make(folder: &Path) -> Result<(), CopyError> {
+    match fs::create_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        made => made.map_err(CopyError::at(folder)),
+    }
+}
+
+fn remove(file: &Path) -> Result<(), CopyError> {
+    fs::remove_file(file).map_err(CopyError::at(file))
+}
+
+fn sync(folder: &Path) -> Result<(), CopyError> {
+    durable::sync_folder(folder).map_err(CopyError::at(folder))
+}
+
+fn mark_of(vault: VaultId) -> String {
+    format!("{TITLE} {VERSION}\n{vault}\n")
+}
+
+/// The vault that a copy's mark names; `None` if the mark is damaged.
+fn read_mark(copy: &Path) -> Result<Option<VaultId>, CopyError> {
+    let mark = copy.join(MARK);
+    let file = File::open(&mark).map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => CopyError::Absent(copy.into()),
+        _ => CopyError::Io(mark.clone(), error),
+    })?;
+    let text = Text::read(file, MARK_LIMIT).ok();
+    let lines = text.iter().flat_map(Text::as_str).flat_map(str::lines);
+    let mut lines = lines.map(str::trim).filter(|line| !line.is_empty());
+    match lines.next().and_then(|line| line.strip_prefix(TITLE)?.trim().parse::<u16>().ok()) {
+        Some(version) if version > VERSION => Err(CopyError::Unknown(mark)),
+        version => Ok(version.and_then(|_| lines.next()?.parse().ok())),
+    }
+}
+
+impl CopyFolder {
+    /// The copy at this path. Its states have checksums, so they are believed before its mark.
+    pub fn open(path: &Path) -> Result<Self, CopyError> {
+        let (marked, any) = (read_mark(path)?, Self { path: path.into(), vault: VaultId([0; 32]) });
+        let vault = any.last_state(u64::MAX)?.and_then(|state| state.vault()).or(marked);
+        Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARK)))?, ..any })
+    }
+
+    /// The same by its mark alone, which is quicker, if that names this vault.
+    pub(crate) fn marked(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        let is_ours = read_mark(path)? == Some(vault);
+        is_ours.then(|| Self { path: path.into(), vault }).ok_or_else(|| CopyError::OtherVault(path.into()))
+    }
+
+    /// The same, if it is of this vault.
+    pub fn of(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        Some(Self::open(path)?).filter(|copy| copy.vault == vault).ok_or(CopyError::OtherVault(path.into()))
+    }
+
+    /// Opens a vault's copy, or begins one in a new or empty folder. The folder above it must exist.
+    pub fn begin(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
+        match Self::of(path, vault) {
+            Err(CopyError::Absent(_)) => make(path)?,
+            copy => return copy,
+        }
+        if names(path)?.iter().any(|name| !name.starts_with(MARK) && !name.starts_with('.')) {
+            return Err(CopyError::NotEmpty(path.into()));
+        }
+        durable::publish(&path.join(MARK), mark_of(vault).as_bytes()).map_err(CopyError::at(path))?;
+        Ok(Self { path: path.into(), vault })
+    }
+
+    /// Where it is.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Its vault.
+    #[must_use]
+    pub fn vault(&self) -> VaultId {
+        self.vault
+    }
+
+    /// Shuts other updates out until the result is dropped, and tidies up after an interrupted one.
+    pub(crate) fn take(&self) -> Result<File, CopyError> {
+        let open = File::options().create(true).truncate(false).write(true).open(self.path.join(LOCK));
+        let lock = open.map_err(CopyError::at(&self.path))?;
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => return Err(CopyError::Busy(self.path.clone())),
+            // Two updates at once only add files, and delete what neither has needed for a week.
+            Err(TryLockError::Error(error)) => tracing::debug!(%error, "the copy's disk has no locks"),
+            Ok(()) => {}
+        }
+        [BLOCKS, STATES].iter().try_for_each(|name| make(&self.path.join(name)))?;
+        let folders = self.block_folders()?.into_iter().chain([self.path.join(STATES), self.path.clone()]);
+        folders.for_each(|folder| durable::remove_drafts(&folder));
+        Ok(lock)
+    }
+
+    /// Writes the mark, the text and the reader, unless they are right.
+    pub(crate) fn write_guides(&self) -> Result<(), CopyError> {
+        let mark = mark_of(self.vault);
+        for (name, text) in [(MARK, &mark[..])].into_iter().chain(GUIDES) {
+            let (path, text) = (self.path.join(name), text.as_bytes());
+            if !fs::metadata(&path)
+                .is_ok_and(|it| it.len() == text.len() as u64 && fs::read(&path).is_ok_and(|it| it == text))
+            {
+                durable::publish(&path, text).map_err(CopyError::at(&self.path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn block_folders(&self) -> Result<Vec<PathBuf>, CopyError> {
+        let blocks = self.path.join(BLOCKS);
+        let is_ours = |name: &String| name.len() == 2 && u8::from_str_radix(name, 16).is_ok();
+        Ok(names(&blocks)?.into_iter().filter(is_ours).map(|name| blocks.join(name)).collect())
+    }
+
+    pub(super) fn file_of(&self, stripe: &StripeId) -> PathBuf {
+        self.path.join(BLOCKS).join(format!("{:02x}", stripe.0[0])).join(stripe.to_string())
+    }
+
+    /// The stripes that it has a file for.
+    pub(crate) fn stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
+        let mut all = BTreeSet::new();
+        for folder in self.block_folders()? {
+            let stripe = |name: String| name.parse().ok().filter(|id| self.file_of(id) == folder.join(&name));
+            all.extend(names(&folder)?.into_iter().filter_map(stripe));
+        }
+        Ok(all)
+    }
+
+    /// Stores a stripe durably. Its data shards are these `parts`, one after the other.
+    pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
+        let (file, length) = (self.file_of(&header.id()), (header.bytes().len() as u32).to_le_bytes());
+        make(&file.with_file_name(""))?;
+        let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
+        durable::publish(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
+    }
+
+    /// A stripe's file, its header, and where its first shard begins.
+    pub(super) fn front(&self, stripe: &StripeId) -> io::Result<(File, SignedHeader, u64)> {
+        let (file, mut length) = (File::open(self.file_of(stripe))?, [0; 4]);
+        file.read_exact_at(&mut length, 0)?;
+        let mut header = vec![0; u32::from_le_bytes(length).min(HEADER_LIMIT) as usize];
+        file.read_exact_at(&mut header, length.len() as u64)?;
+        let start = (length.len() + header.len()) as u64;
+        Ok((file, SignedHeader::decode_known(header.into(), stripe).map_err(io::Error::other)?, start))
+    }
+
+    /// A stripe with its data shards, if every byte is right.
+    pub(crate) fn load(&self, stripe: &StripeId) -> Option<(SignedHeader, Bytes)> {
+        let (file, header, start) = self.front(stripe).ok()?;
+        let mut data = vec![0; header.scheme.k() * header.shard_len as usize];
+        file.read_exact_at(&mut data, start).ok()?;
+        Self::is_sound(&header, &data).then(|| (header, data.into()))
+    }
+
+    /// Whether these are a stripe's data shards.
+    pub(crate) fn is_sound(header: &SignedHeader, data: &[u8]) -> bool {
+        data.chunks(header.shard_len as usize).map(Digest::of).eq(header.shards.iter().copied().take(header.scheme.k()))
+    }
+
+    fn file_at(&self, time_ms: u64) -> PathBuf {
+        self.path.join(STATES).join(format!("{time_ms:016x}"))
+    }
+
+    /// The times of its states, oldest first.
+    fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
+        let time = |name: String| u64::from_str_radix(&name, 16).ok().filter(|ms| format!("{ms:016x}") == name);
+        Ok(names(&self.path.join(STATES))?.into_iter().filter_map(time).collect())
+    }
+
+    /// The state of this time, unless it is damaged.
+    fn state(&self, time_ms: u64) -> Result<Option<Saved>, CopyError> {
+        let (path, mut bytes) = (self.file_at(time_ms), Vec::new());
+        let read = File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes));
+        match read.map(|_| Saved::decode(&bytes)) {
+            Ok(Ok(saved)) => Ok(Some(saved).filter(|it| it.time_ms == time_ms)),
+            Ok(Err(potluck_proto::encoding::DecodeError::Version { .. })) => Err(CopyError::Unknown(path)),
+            Ok(Err(_)) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Its last sound state up to this time.
+    pub(crate) fn last_state(&self, until_ms: u64) -> Result<Option<Saved>, CopyError> {
+        self.times()?.range(..=until_ms).rev().find_map(|time_ms| self.state(*time_ms).transpose()).transpose()
+    }
+
+    /// Whether a state after this one is damaged.
+    pub(super) fn has_later(&self, time_ms: u64) -> Result<bool, CopyError> {
+        Ok(self.times()?.last() > Some(&time_ms))
+    }
+
+    /// Its sound states, oldest first, without their leftovers.
+    pub(super) fn states(&self) -> Vec<Saved> {
+        let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
+        states.map(|saved| Saved { leftovers: Default::default(), ..saved }).collect()
+    }
+
+    /// Makes all stripes durable, and then this state.
+    pub(crate) fn commit(&self, state: &Saved) -> Result<(), CopyError> {
+        // A backup beside this update may have renamed a stripe without syncing yet.
+        let folders = self.block_folders()?.into_iter().chain([self.path.join(BLOCKS), self.path.clone()]);
+        folders.into_iter().try_for_each(|folder| sync(&folder))?;
+        durable::publish(&self.file_at(state.time_ms), &state.encode()).map_err(CopyError::at(&self.path))
+    }
+
+    /// Deletes the states that were outdated by this time, and then those of the `unneeded` stripes that only they
+    /// need. Returns these stripes.
+    pub(crate) fn expire(&self, time_ms: u64, unneeded: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
+        let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
+            return Ok(Vec::new());
+        };
+        self.times()?.range(..first.time_ms).try_for_each(|time_ms| remove(&self.file_at(*time_ms)))?;
+        sync(&self.path.join(STATES))?;
+        let expired = last.unneeded_by(first.time_ms, unneeded);
+        expired.iter().try_for_each(|stripe| remove(&self.file_of(stripe))).map(|()| expired)
+    }
+}

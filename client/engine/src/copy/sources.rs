@@ -1,0 +1,220 @@
+//! Reads stripes from copies and from the segments of stopped nodes. All calls that touch a stripe block.
+//!
+//! Both are files with shards in them. A shard that is missing or damaged is rebuilt from any k others.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, LazyLock, OnceLock};
+
+use bytes::Bytes;
+use potluck_proto::buffers::Pool;
+use potluck_proto::cert::VaultCert;
+use potluck_proto::codec::Codec;
+use potluck_proto::head::SignedHead;
+use potluck_proto::id::{Digest, StripeId, VaultId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire;
+
+use super::error::CopyError;
+use super::folder::CopyFolder;
+use super::state::of_vault;
+use crate::lru::Lru;
+use crate::os::FileAt;
+
+/// Most stripes whose headers are remembered, and most bytes of idle buffers.
+const KNOWN: usize = 1024;
+const POOL_LIMIT: usize = 32 << 20;
+
+static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
+
+/// The shards that a read may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Trust {
+    /// Those with the right hash. Each is read whole once.
+    Verified,
+    /// All but those that are known to be damaged.
+    Unrefuted,
+    Any,
+}
+
+/// A shard in a node's segment.
+struct Piece {
+    file: Arc<Path>,
+    header: Range<u64>,
+    start: u64,
+    index: u8,
+}
+
+struct Shard {
+    index: usize,
+    file: Arc<Path>,
+    start: u64,
+    /// Whether its hash is right, once that was asked.
+    is_sound: OnceLock<bool>,
+}
+
+struct Stripe {
+    header: SignedHeader,
+    shards: Vec<Shard>,
+}
+
+/// Folders on this machine that hold a vault.
+pub struct Sources {
+    vault: VaultId,
+    copies: Vec<CopyFolder>,
+    pieces: HashMap<StripeId, Vec<Piece>>,
+    /// Those of each folder.
+    heads: Vec<Vec<SignedHead>>,
+    table: wire::Table,
+    known: Mutex<Lru<StripeId, Arc<Stripe>>>,
+}
+
+fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
+    let mut bytes = POOL.take((range.end - range.start) as usize);
+    File::open(file).and_then(|file| file.read_exact_at(&mut bytes, range.start)).ok()?;
+    Some(bytes.freeze())
+}
+
+impl Stripe {
+    /// A range of a shard, from the first place that has it.
+    fn part(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+        self.shards.iter().filter(|shard| shard.index == index).find_map(|Shard { file, start, is_sound, .. }| {
+            let whole = || read(file, *start..start + u64::from(self.header.shard_len));
+            let verify = || whole().is_some_and(|bytes| Digest::of(&bytes) == self.header.shards[index]);
+            let is_usable = match trust {
+                Trust::Verified => *is_sound.get_or_init(verify),
+                Trust::Unrefuted => is_sound.get() != Some(&false),
+                Trust::Any => true,
+            };
+            is_usable.then(|| read(file, start + range.start..start + range.end))?
+        })
+    }
+
+    fn rebuilt(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+        let (scheme, others) = (self.header.scheme, (0..self.header.scheme.n()).filter(|other| *other != index));
+        let others = others.filter_map(|other| Some((other, self.part(other, range, trust)?)));
+        let others = Vec::from_iter(others.take(scheme.k()));
+        let present = Vec::from_iter(others.iter().map(|(index, bytes)| (*index, &bytes[..])));
+        Some(Codec::new(scheme).rebuild(&present, &[index]).ok()?.pop()?.into())
+    }
+}
+
+impl Sources {
+    /// None yet, for this vault.
+    #[must_use]
+    pub fn new(vault: VaultId) -> Self {
+        let (copies, pieces, heads, table) = Default::default();
+        Self { vault, copies, pieces, heads, table, known: Mutex::new(Lru::new(KNOWN)) }
+    }
+
+    /// Adds a copy. Returns false if its last state is damaged, so that an earlier one counts.
+    pub fn add_copy(&mut self, copy: CopyFolder) -> Result<bool, CopyError> {
+        if copy.vault() != self.vault {
+            return Err(CopyError::OtherVault(copy.path().into()));
+        }
+        let saved = copy.last_state(u64::MAX)?.unwrap_or_default();
+        let is_last = !copy.has_later(saved.time_ms)?;
+        self.add_node(saved.heads, &saved.table);
+        self.copies.push(copy);
+        Ok(is_last)
+    }
+
+    /// Adds what a stopped node knew of the vault.
+    pub fn add_node(&mut self, mut heads: Vec<SignedHead>, table: &wire::Table) {
+        heads.retain(|head| head.vault() == self.vault);
+        self.heads.push(heads);
+        self.add_table(table);
+    }
+
+    /// Adds one of its shards, with the places of the stripe's header and of the shard in a segment.
+    pub fn add_shard(&mut self, (stripe, index): (StripeId, u8), file: &Arc<Path>, header: Range<u64>, start: u64) {
+        self.pieces.entry(stripe).or_default().push(Piece { file: file.clone(), header, start, index });
+    }
+
+    fn add_table(&mut self, table: &wire::Table) {
+        let more = of_vault(table, self.vault);
+        self.table.vaults.extend(more.vaults);
+        self.table.charters.extend(more.charters);
+        self.table.revocations.extend(more.revocations);
+    }
+
+    /// The vault's certificate, and the entries of a member table that concern it.
+    pub(crate) fn table(&self) -> Option<(VaultCert, &wire::Table)> {
+        Some((VaultCert::decode(self.table.vaults.first()?).ok()?, &self.table))
+    }
+
+    /// The heads that count. As in a cluster, one of several folders cannot vouch alone for a revoked device.
+    pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
+        let witnesses = |head: &SignedHead| self.heads.iter().filter(|heads| heads.contains(head)).count();
+        let counts = |head: &&SignedHead| {
+            !table.distrusts(self.vault, head.device.device()) || witnesses(head) >= self.heads.len().min(2)
+        };
+        self.heads.iter().flatten().filter(counts).filter(|head| table.allows_sweep(head)).cloned().collect()
+    }
+
+    /// The heads of the copies' states, each with the time of the first that has it, oldest first.
+    pub(crate) fn history(&self) -> Vec<(u64, SignedHead)> {
+        let mut states = Vec::from_iter(self.copies.iter().flat_map(CopyFolder::states));
+        states.sort_by_key(|state| state.time_ms);
+        let (mut known, mut all) = (std::collections::BTreeSet::new(), Vec::new());
+        for state in states {
+            let new = state.heads.into_iter().filter(|head| head.vault() == self.vault && known.insert(head.id()));
+            all.extend(new.map(|head| (state.time_ms, head)));
+        }
+        all
+    }
+
+    fn find(&self, id: &StripeId) -> Option<Arc<Stripe>> {
+        if let Some(stripe) = self.known.lock().get(id) {
+            return Some(stripe.clone());
+        }
+        let (mut found, mut shards) = (None, Vec::new());
+        let mut add = |index, file: &Arc<Path>, start| {
+            shards.push(Shard { index, file: file.clone(), start, is_sound: OnceLock::new() });
+        };
+        for copy in &self.copies {
+            let Ok((_, header, start)) = copy.front(id) else { continue };
+            let (file, len) = (Arc::from(copy.file_of(id)), u64::from(header.shard_len));
+            (0..header.scheme.k()).for_each(|index| add(index, &file, start + index as u64 * len));
+            found = Some(header);
+        }
+        for Piece { file, header, start, index } in self.pieces.get(id).into_iter().flatten() {
+            let decode = |bytes: Bytes| SignedHeader::decode_known(Bytes::copy_from_slice(&bytes), id).ok();
+            found = found.or_else(|| decode(read(file, header.clone())?));
+            add(usize::from(*index), file, *start);
+        }
+        let stripe = Arc::new(Stripe { header: found?, shards });
+        self.known.lock().insert(*id, stripe.clone(), 1);
+        Some(stripe)
+    }
+
+    pub(crate) fn header(&self, stripe: &StripeId) -> Option<SignedHeader> {
+        self.find(stripe).map(|stripe| stripe.header.clone())
+    }
+
+    /// A stripe's header, and the shards whose last byte can be read.
+    pub(crate) fn shards(&self, stripe: &StripeId) -> Option<(SignedHeader, Vec<usize>)> {
+        let stripe = self.find(stripe)?;
+        let end = u64::from(stripe.header.shard_len);
+        let shards =
+            (0..stripe.header.scheme.n()).filter(|index| stripe.part(*index, &(end - 1..end), Trust::Any).is_some());
+        Some((stripe.header.clone(), shards.collect()))
+    }
+
+    /// A range of a stripe's data, in parts.
+    pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
+        let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
+        let (mut parts, mut at) = (Vec::new(), range.start);
+        while at < range.end {
+            let (index, offset) = stripe.header.locate(at);
+            let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
+            parts.push(stripe.part(index, &part, trust).or_else(|| stripe.rebuilt(index, &part, trust))?);
+            at += part.end - part.start;
+        }
+        Some(parts)
+    }
+}

@@ -1,0 +1,62 @@
+//! The format of a state, and the rule that no state loses a stripe.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::wire;
+use proptest::collection::{btree_set, vec};
+use proptest::proptest;
+
+use super::*;
+
+const DELAY_MS: u64 = 10;
+
+proptest! {
+    /// Each update needs any stripes, comes after any time, also backwards, and may end before its state.
+    #[test]
+    fn every_state_keeps_its_stripes(updates in vec((btree_set(0..8u8, 0..5), -5..9i64, 0..4u8), 1..25)) {
+        let top = tempfile::tempdir().unwrap();
+        let copy = CopyFolder::begin(&top.path().join("copy"), VaultId([1; 32])).unwrap();
+        let (_lock, mut now_ms, mut states) = (copy.take().unwrap(), 1000_u64, Vec::new());
+        for (needed, step_ms, fate) in updates {
+            now_ms = now_ms.saturating_add_signed(step_ms);
+            let table = wire::Table { charters: vec![[&[9], &Vec::from_iter(needed.clone())[..]].concat().into()], ..Default::default() };
+            let needed = BTreeSet::from_iter(needed.into_iter().map(|byte| StripeId([byte; 32])));
+            copy.expire(now_ms - DELAY_MS, &(&copy.stripes().unwrap() - &needed)).unwrap();
+            for file in needed.iter().map(|stripe| copy.file_of(stripe)) {
+                fs::create_dir_all(file.with_file_name("")).and_then(|()| fs::write(file, b"")).unwrap();
+            }
+            let (present, last) = (copy.stripes().unwrap(), copy.last_state(u64::MAX).unwrap().unwrap_or_default());
+            if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), now_ms).filter(|_| fate > 0) {
+                copy.commit(&next).unwrap();
+                assert_eq!(copy.last_state(u64::MAX).unwrap().as_ref(), Some(&next));
+                states.push((next.time_ms, needed));
+            }
+            for (time_ms, needed) in &states {
+                let is_there = copy.states().iter().any(|state| state.time_ms == *time_ms);
+                assert!(!is_there || needed.is_subset(&present), "{time_ms}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_state_is_laid_out_as_documented_and_any_change_shows() {
+    let table = wire::Table {
+        charters: vec!["c".into()],
+        revocations: vec!["r".into()],
+        vaults: vec!["v".into()],
+        ..Default::default()
+    };
+    let state = Saved::default().next((Vec::new(), table), [StripeId([7; 32])].iter(), 5).unwrap();
+    let time = 5_u64.to_le_bytes();
+    let body = [&b"potstate\x01\x00"[..], &time, b"\x00\x01\x01r\x01c\x01", &[7; 8], &time, b"\x01v"].concat();
+    let bytes = [&body[..], blake3::hash(&body).as_bytes()].concat();
+    assert_eq!((state.encode(), Saved::decode(&bytes).unwrap()), (bytes.clone(), state));
+    for at in 0..bytes.len() {
+        let mut changed = bytes.clone();
+        changed[at] ^= 1;
+        assert!(Saved::decode(&changed).is_err() && Saved::decode(&bytes[..at]).is_err(), "{at}");
+    }
+}

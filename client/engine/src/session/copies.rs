@@ -1,0 +1,55 @@
+//! What a session does with copies, and with the folders of stopped nodes.
+
+use futures_util::future::BoxFuture;
+
+use super::{Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, Updated, setup, upkeep};
+use crate::copy::{CopyFolder, Sources};
+
+impl Session {
+    /// Opens a vault from folders alone, to read it. The session has no nodes.
+    #[doc(hidden)]
+    pub fn from_folders<'a>(
+        env: &'a Environment,
+        sources: Sources,
+        opener: Opener<'a>,
+    ) -> BoxFuture<'a, Result<Session, UpdateError>> {
+        Box::pin(setup::folders::open(env, sources, opener))
+    }
+
+    /// Whether it comes from [`Session::from_folders`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_only_folders(&self) -> bool {
+        self.inner.cluster.is_folders()
+    }
+
+    /// When the newest head was made, a guest's too, in milliseconds since 1970 by its writer's clock.
+    #[doc(hidden)]
+    pub async fn last_commit_ms(&self) -> Result<u64, SessionError> {
+        Ok(self.read_heads().await?.heads.iter().map(|head| head.created_ms).max().unwrap_or(0))
+    }
+
+    /// Reads what these folders have from them, and only the rest from the nodes.
+    #[doc(hidden)]
+    pub fn read_from(&self, sources: Sources) {
+        self.inner.cluster.read_from(sources);
+    }
+
+    /// The same, and how fresh the cluster's state is. It fails if that is unreadable or older than the folders' own.
+    #[doc(hidden)]
+    pub fn read_beside(&self, sources: Sources) -> BoxFuture<'_, Result<Freshness, UpdateError>> {
+        Box::pin(upkeep::copies::read_beside(self, sources))
+    }
+
+    /// Brings a copy up to date, and gives the cluster back what that has lost. It reads a sample of the copy, unless
+    /// it `verifies_all`, and mends what is damaged. An interrupted update goes on where it was.
+    #[doc(hidden)]
+    pub fn update_copy<'a>(
+        &'a self,
+        copy: &'a CopyFolder,
+        verifies_all: bool,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<Updated, UpdateError>> {
+        Box::pin(upkeep::copies::update(self, copy, verifies_all, progress))
+    }
+}

@@ -1,0 +1,104 @@
+//! The copies that this computer looks after, and when the agent updates them. Layout: FORMAT.md, "Copy".
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+use serde::{Deserialize, Serialize};
+
+use super::home::VaultFolder;
+
+const FILE: &str = "copies.json";
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// How one copy stands. Times are milliseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct KeptCopy {
+    /// When its last complete update began.
+    pub updated_ms: Option<u64>,
+    /// When it was chosen, or when the last update that did not complete has ended.
+    pub tried_ms: u64,
+    /// Why that has failed.
+    pub failure: Option<String>,
+    /// When damaged files were last found in it.
+    pub damaged_ms: Option<u64>,
+}
+
+impl KeptCopy {
+    /// From this age on, its disk should be plugged in.
+    pub const OLD_MS: u64 = 30 * DAY_MS;
+
+    /// Whether it should be updated once its disk is there. Other devices write too, so a day is reason enough.
+    #[must_use]
+    pub fn is_due(&self, backup_ms: Option<u64>, now_ms: u64) -> bool {
+        let is_outdated =
+            |ms: u64| now_ms.abs_diff(ms) >= DAY_MS || backup_ms.is_some_and(|it| ms < it && it <= now_ms);
+        let has_rested = self.failure.is_none() || now_ms.abs_diff(self.tried_ms) >= HOUR_MS;
+        has_rested && self.updated_ms.is_none_or(is_outdated)
+    }
+
+    /// Whether it is time to plug its disk in.
+    #[must_use]
+    pub fn is_old(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.updated_ms.unwrap_or(self.tried_ms)) >= Self::OLD_MS
+    }
+}
+
+/// A vault's copies, by their absolute paths. Its nightly device shares them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+#[non_exhaustive]
+pub struct Copies {
+    /// Each copy.
+    pub all: BTreeMap<PathBuf, KeptCopy>,
+}
+
+impl Copies {
+    /// Those of a vault. A file that is missing or damaged holds none.
+    #[must_use]
+    pub fn of(vault: &VaultFolder) -> Self {
+        let read = || -> io::Result<Self> {
+            let bytes = durable::read(&vault.of_computer().join(FILE))?;
+            bytes.map_or(Ok(Self::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
+        };
+        read().inspect_err(|error| tracing::warn!(%error, "{FILE} cannot be read")).unwrap_or_default()
+    }
+
+    fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, KeptCopy>) -> T) -> io::Result<T> {
+        let mut copies = Self::of(vault);
+        let result = change(&mut copies.all);
+        durable::make_folder(vault.of_computer())?;
+        durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&copies)?).map(|()| result)
+    }
+
+    /// Looks after one more.
+    pub fn choose(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
+        Self::change(vault, |all| {
+            _ = all.entry(path.into()).or_insert(KeptCopy { tried_ms: now_ms, ..KeptCopy::default() })
+        })
+    }
+
+    /// Leaves one alone from now on. Returns whether it was chosen.
+    pub fn forget(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
+        Self::change(vault, |all| all.remove(path).is_some())
+    }
+
+    /// Notes that an update has found damage.
+    pub fn note_damage(vault: &VaultFolder, path: &Path, now_ms: u64) -> io::Result<()> {
+        Self::change(vault, |all| all.get_mut(path).into_iter().for_each(|kept| kept.damaged_ms = Some(now_ms)))
+    }
+
+    /// Notes when an update began, or why it has failed and when.
+    pub fn note(vault: &VaultFolder, path: &Path, ended: Result<u64, (String, u64)>) -> io::Result<()> {
+        Self::change(vault, |all| match (all.get_mut(path), ended) {
+            (Some(kept), Ok(begun_ms)) => (kept.updated_ms, kept.failure) = (Some(begun_ms), None),
+            (Some(kept), Err((why, now_ms))) => (kept.tried_ms, kept.failure) = (now_ms, Some(why)),
+            (None, _) => {}
+        })
+    }
+}
