@@ -4,6 +4,8 @@
 //! so that it can be stopped, gives its memory back, and takes nothing with it if it crashes. The rules are in
 //! [`potluck_engine::agent`].
 
+pub(crate) mod copies;
+mod copying;
 pub(crate) mod folder;
 pub(crate) mod gateway;
 pub(crate) mod page;

@@ -101,6 +101,8 @@ enum Command {
     Snapshots(backups::snapshots::Snapshots),
     /// Restore files from a snapshot
     Restore(backups::restore::RestoreSnapshot),
+    /// Keep the whole vault in a folder, as on a disk of your own
+    Copy(upkeep::copy::Copy),
     /// Write a file of a snapshot, or a folder as an archive, to standard output
     Dump(backups::dump::Dump),
     /// Search all snapshots for files by name or path
@@ -206,6 +208,7 @@ impl Command {
             Self::Backup(command) => &command.options,
             Self::Snapshots(command) => &command.options,
             Self::Restore(command) => &command.options,
+            Self::Copy(command) => &command.options,
             Self::Dump(command) => &command.options,
             Self::Find(command) => &command.options,
             Self::Forget(command) => &command.options,
@@ -258,7 +261,7 @@ impl Command {
             Self::Mount(_) | Self::Umount(_) => "No change is lost: 'potluck mount --status' shows what still waits.",
             Self::Vault(_) => "The work so far is kept: run the same command again to resume.",
             Self::Restore(_) => "Finished files are kept: run the same command again to resume.",
-            Self::Prune(_) => "Nothing is lost: run the same command again to resume.",
+            Self::Prune(_) | Self::Copy(_) => "Nothing is lost: run the same command again to resume.",
             Self::Put(_) => "The vault is unchanged since the last commit.",
             Self::Get(_) => "Finished files are kept; the unfinished one was removed.",
             Self::Device(_)
@@ -290,6 +293,17 @@ impl Command {
         }
         // Each coding thread keeps its own allocator arena. Dozens of them would double an upload's memory.
         builder.max_blocking_threads(BLOCKING_THREADS);
+    }
+
+    /// Whether it takes `--from`. A copy must not hide from a writer what the cluster has lost.
+    fn reads_folders(&self) -> bool {
+        #[cfg(feature = "embedded")]
+        if matches!(self, Self::Recover(_)) {
+            return true;
+        }
+        use Command::{Cat, Check, Copy, Diff, Drill, Dump, Find, Get, Ls, Mount, Restore, Snapshots, Stat, Vault};
+        matches!(self, Restore(_) | Dump(_) | Get(_) | Cat(_) | Mount(_) | Drill(_) | Check(_) | Copy(_))
+            || matches!(self, Ls(_) | Stat(_) | Snapshots(_) | Find(_) | Diff(_) | Vault(vault::VaultCommand::Move(_)))
     }
 
     fn is_resident(&self) -> bool {
@@ -370,6 +384,8 @@ impl Arguments {
 
 async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let options = command.options_over(&root);
+    let refusal = "--from is for commands that only read, such as restore, mount, ls and check";
+    anyhow::ensure!(options.sources.is_empty() || command.reads_folders(), failure::Usage(refusal.into()));
     let context = || Context::new(options.clone(), screen);
     let brief = || context().map(Context::brief);
     let remains = command.after_interrupt();
@@ -403,6 +419,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Backup(args) => backups::backup::backup(&context()?, args).await.map(|(ending, _)| ending.code),
             Command::Snapshots(args) => backups::snapshots::snapshots(&brief()?, args).await,
             Command::Restore(args) => backups::restore::restore(&context()?, args).await,
+            Command::Copy(args) => upkeep::copy::copy(&context()?, args).await,
             Command::Dump(args) => backups::dump::dump(&context()?, args).await,
             Command::Find(args) => backups::find::find(&context()?, args).await,
             Command::Forget(args) => backups::snapshots::forget(&context()?, args).await,

@@ -280,6 +280,20 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await page.goto(papers);
 });
 
+test("a copy is set up on the page, and the agent fills it", async () => {
+  const papers = page.url();
+  await press(tab("Overview"));
+  await page.getByLabel("A new folder on that disk").fill(at("second/Potluck"));
+  await press(button("Keep a copy there"));
+  await eventually(() => says(page, "copies", /Updated just now/));
+  await inspect(page, "my-copy", "light", "dark-phone");
+  assert.match(potluck("ls", "-R", "--snapshot", "latest", "--from", "second/Potluck", "--words", "sheet"), /Scans\/one/);
+  await press(button("Stop updating"));
+  await press(page.locator("#agree"));
+  await says(page, "copies-said", "left alone");
+  await page.goto(papers);
+});
+
 test("strangers get nothing, no file runs, and no request sets a command", async () => {
   assert.equal((await call({ call: "sources" }, { authorization: "" })).status, 401);
   assert.equal((await call({ call: "sources" }, { origin: "http://127.0.0.1:1" })).status, 403);

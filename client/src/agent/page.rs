@@ -45,7 +45,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 16] = [
+const ASSETS: [(&str, &str, &str); 17] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -61,6 +61,7 @@ const ASSETS: [(&str, &str, &str); 16] = [
     ("/settings.js", SCRIPT, include_str!("page/web/settings.js")),
     ("/setup.js", SCRIPT, include_str!("page/web/setup.js")),
     ("/club.js", SCRIPT, include_str!("page/web/club.js")),
+    ("/copies.js", SCRIPT, include_str!("page/web/copies.js")),
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
 ];
 

@@ -48,6 +48,7 @@ pub(crate) struct Report {
     paused_until_ms: Option<u64>,
     /// This computer's last one.
     pub(crate) recovery: Option<Recovery>,
+    copies: Value,
 }
 
 impl Report {
@@ -64,6 +65,7 @@ impl Report {
             activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
             told: Told::read(vault),
+            copies: super::copies::objects(vault, now_ms),
             settings,
             journal,
         }))
@@ -128,7 +130,7 @@ impl Report {
             "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
             "succeeded_ms": self.journal.succeeded_ms, "runs": Value::from_iter(runs),
             "causes": Value::from_iter(causes), "undelivered": self.undelivered(),
-            "recovery": self.recovery.as_ref().map(recovery_object),
+            "recovery": self.recovery.as_ref().map(recovery_object), "copies": self.copies,
         })
     }
 

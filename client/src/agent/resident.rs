@@ -10,6 +10,7 @@ use potluck_engine::agent::{AgentFile, Circumstances, Hold, Journal, Next, Outco
 use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
 
+use super::copying::Copying;
 use super::folder::AgentFolder;
 use super::gateway::Gateway;
 use super::now_ms;
@@ -67,7 +68,9 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         for keeper in keepers.values_mut() {
             keeper.tick(&folder, program, is_ending).await;
         }
-        let has_workers = keepers.values().any(|keeper| keeper.work.is_some() || keeper.look.is_some());
+        let has_workers = keepers
+            .values()
+            .any(|keeper| keeper.work.is_some() || keeper.look.is_some() || keeper.copying.worker.is_some());
         let is_busy = page.is_open() || has_workers;
         let may_renew = !is_busy && version().is_some() && !folder.awaits_visitor();
         let is_outdated = may_renew && version() != own_version;
@@ -115,6 +118,7 @@ struct Keeper {
     asked_during: Option<u64>,
     look: Option<Worker>,
     gateway: Gateway,
+    copying: Copying,
     /// When the last work began, and the times before which no work and no look begins.
     begun_ms: u64,
     work_from_ms: u64,
@@ -135,6 +139,7 @@ impl Keeper {
             asked_during,
             look,
             gateway,
+            copying: Copying::default(),
             begun_ms: 0,
             work_from_ms: 0,
             look_from_ms: 0,
@@ -151,7 +156,12 @@ impl Keeper {
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
         let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
-            return self.work.iter_mut().chain(&mut self.look).for_each(|worker| worker.stop(HASTE));
+            return self
+                .work
+                .iter_mut()
+                .chain(&mut self.look)
+                .chain(&mut self.copying.worker)
+                .for_each(|worker| worker.stop(HASTE));
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let is_recovering = Recovery::is_pending(&self.vault);
@@ -165,7 +175,11 @@ impl Keeper {
             .spreadable_ms
             .is_some_and(|ms| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms));
         let is_due = (may_spread || next(Circumstances::default()).due_ms <= now_ms) && has_rested(self.work_from_ms);
-        let mut how = if is_due || self.work.is_some() { self.sense().await } else { Circumstances::default() };
+        let mut how = if is_due || self.work.is_some() || self.copying.is_wanted() {
+            self.sense().await
+        } else {
+            Circumstances::default()
+        };
         how.paused_until_ms = folder.paused_until_ms();
         let hold = next(how).hold;
         if let Some(work) = &mut self.work {
@@ -182,6 +196,9 @@ impl Keeper {
                 self.work = self.start(program, "work");
             }
         }
+        // A backup has the line to itself, and gives its new data to the copies anyway.
+        let may_copy = hold.is_none() && self.work.is_none() && !is_recovering;
+        self.copying.tick((&self.vault, program), may_copy, now_ms);
         let progress = self.work.as_ref().and_then(Worker::progress);
         self.show(
             folder,
@@ -223,6 +240,7 @@ impl Keeper {
     }
 
     async fn reap(&mut self) {
+        self.copying.reap(&self.vault).await;
         if let Some(look) = &mut self.look
             && let Some((status, said)) = look.ended().await
         {

@@ -109,6 +109,11 @@ impl Selection {
         })
     }
 
+    /// In bytes a second.
+    pub(crate) fn download_limit(&self) -> Option<u64> {
+        ByteSize::speed(&self.download).ok().map(|size| size.0)
+    }
+
     pub(super) fn write(mut self, vault: &VaultFolder) -> anyhow::Result<()> {
         let (old, mut text) = (Self::read(vault)?, text(vault)?);
         if self == old {

@@ -43,17 +43,18 @@ fn after_task(error: &TaskError) -> String {
 /// How to go on when the newest state cannot be read.
 pub(super) fn lost_state_advice(absent: Absent, is_partial: bool) -> String {
     let way = match absent {
-        Absent::Silent(_) => "If that cannot be, run 'potluck node lost' first".into(),
+        Absent::Silent(_) => "If a node is gone for good, run 'potluck node lost' first".into(),
         _ if is_partial => format!(
-            "If it is gone for good, keep all that can still be read with 'potluck prune --accept-loss {STATE}'. \
-             Removed files may return"
+            "If the state is gone for good, keep all that can still be read with 'potluck prune --accept-loss \
+             {STATE}'. Removed files may return"
         ),
         _ => format!(
-            "If it is gone for good, give up ALL files and snapshots, also the older ones, and use the vault anew with \
-             'potluck prune --accept-loss {STATE}'"
+            "If the state is gone for good, give up ALL files and snapshots, also the older ones, and use the vault \
+             anew with 'potluck prune --accept-loss {STATE}'"
         ),
     };
-    format!("{}. {way}", where_to_look(absent))
+    let copy = "If you have a copy, 'potluck vault move --from' puts its backups into a new vault";
+    format!("{}. {copy}. {way}", where_to_look(absent))
 }
 
 fn where_to_look(absent: Absent) -> String {

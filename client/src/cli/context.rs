@@ -1,11 +1,14 @@
 //! The first steps of every vault command: find the vault, open it, read its state and warn about problems.
 
+pub(super) mod from;
+
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
 use potluck_proto::clocks;
 use zeroize::Zeroizing;
 
+use self::from::Folders;
 use super::failure::NotCertain;
 use super::options::{Options, VAULT_VARIABLE, Which};
 use super::process::Hosted;
@@ -94,11 +97,18 @@ impl<'a> Context<'a> {
 
     /// Asks for the selected vault's passphrase, if it has one.
     pub(super) fn passphrase(&self) -> anyhow::Result<Option<Zeroizing<String>>> {
-        let folder = self.folder()?;
+        let folder = match &self.options.sources[..] {
+            [] => Some(self.folder()?),
+            _ => Folders::of(self)?.vault_here(self),
+        };
+        let Some(folder) = folder else { return Ok(None) };
         (folder.needs_passphrase()? == Some(true)).then(|| passphrase::ask(&self.options, &folder)).transpose()
     }
 
     pub(super) async fn open_with(&self, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Session> {
+        if !self.options.sources.is_empty() {
+            return Box::pin(Folders::of(self)?.open(self, passphrase, true)).await;
+        }
         let folder = self.folder()?;
         let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let open = Session::open(&self.environment, folder, passphrase);
@@ -145,6 +155,10 @@ impl<'a> Context<'a> {
         }
         for doubt in doubts {
             self.screen.warn(doubt);
+        }
+        if session.has_only_folders() {
+            self.screen
+                .note(format!("the folders have the vault as of {}", human::date(session.last_commit_ms().await?)));
         }
         self.tell_conflicts(&state.conflicts);
         Ok(state)

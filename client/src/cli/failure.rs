@@ -2,13 +2,14 @@
 
 use std::io::ErrorKind;
 
+use potluck_engine::copy::CopyError;
 use potluck_gateway::SetupError;
 
 use super::advice;
 use crate::ExitCode;
 use crate::archive::PatternError;
 use crate::machine::MachineError;
-use crate::session::SessionError;
+use crate::session::{SessionError, UpdateError};
 use crate::tasks::TaskError;
 use crate::vault::VaultError;
 
@@ -69,6 +70,11 @@ impl Failure {
                 }
                 Some(error) => return Self { code: error.exit(), silent: false },
                 None => {}
+            }
+            if let Some(code) =
+                cause.downcast_ref().map(UpdateError::exit).or(cause.downcast_ref().map(CopyError::exit))
+            {
+                return Self { code, silent: false };
             }
             if let Some(code) = crate::os::exit_of_mount(cause) {
                 return Self { code, silent: false };

@@ -33,7 +33,7 @@ const EVERYDAY: [(&str, &str); 15] = [
 const GROUPS: [(&str, &str); 7] = [
     ("Setting up", "join found recover invite leave agent notify pause resume"),
     ("Looking", "status gaps open stats cluster"),
-    ("Backups", "backup snapshots find diff restore dump drill tag run schedule"),
+    ("Backups", "backup snapshots find diff restore copy dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
     ("Present files", "put get cat ls stat cp mv rm mount umount serve"),
     ("Keys and devices", "vault device"),

@@ -101,6 +101,7 @@ async fn serve(
     let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &mounting.which)).await?;
     let reason = reason.or(session.ended().map(|_| "the vault has ended"));
     let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
+    flags.read_only |= !context.options.sources.is_empty();
     if let Some(reason) = reason.filter(|_| !flags.read_only) {
         screen.warn(format!("{reason}, so the mount is read-only"));
         flags.read_only = true;

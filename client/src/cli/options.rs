@@ -34,6 +34,9 @@ pub(crate) struct Options {
     /// On a locked machine: a file with the vault's 24 words or its sheet, or - for standard input. Default: a prompt
     #[arg(long, value_name = "FILE")]
     pub(crate) words: Option<PathBuf>,
+    /// Read from a copy, or from the folder of a stopped node; may be repeated. With --words, no cluster is asked
+    #[arg(long = "from", value_name = "DIR")]
+    pub(crate) sources: Vec<PathBuf>,
     /// Limit the upload speed, in bytes per second, e.g. 2MB or 16Mbit/s
     #[arg(long, value_name = "SIZE", value_parser = speed)]
     pub(crate) limit_upload: Option<ByteSize>,
@@ -99,6 +102,7 @@ impl Options {
             passphrase_file: how.passphrase_file.clone(),
             passphrase_command: how.passphrase_command.clone(),
             words: self.words.clone().or_else(|| below.words.clone()),
+            sources: [&below.sources[..], &self.sources].concat(),
             limit_upload: self.limit_upload.or(below.limit_upload),
             limit_download: self.limit_download.or(below.limit_download),
             json: self.json || below.json,

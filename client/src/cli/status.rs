@@ -17,6 +17,7 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
+use crate::agent::copies;
 use crate::agent::gateway::Serving;
 use crate::agent::report::Report;
 use crate::machine::scheduled;
@@ -52,6 +53,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         let mut object = json!(status);
         object["agent"] = json!(agent.as_ref().map(Report::object));
         object["gateway"] = json!(status.vault.as_ref().and_then(Serving::of));
+        object["copies"] = json!(status.vault.as_ref().map(|vault| copies::objects(vault, status.now_ms)));
         object["error"] = json!(error);
         screen.object(&object)?;
     } else {
@@ -132,6 +134,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if let Some(serving) = status.vault.as_ref().and_then(Serving::of) {
         table.fact("gateway", serving.text());
     }
+    status.vault.iter().flat_map(|vault| copies::lines(vault, now_ms)).for_each(|line| table.fact("copy", line));
     add_concerns(status, &mut table);
     if let Some(reports) = &status.reports {
         add_cluster(status, &mut table, reports);

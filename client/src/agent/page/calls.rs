@@ -1,7 +1,7 @@
 //! All that the page can ask for. The types of the answers are in `web/types.d.ts`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use super::{browse, folders, guiding, putting, thumbnail};
 use crate::agent::folder::AgentFolder;
 use crate::agent::report::Report;
 use crate::agent::selection::{Selection, keep_targets};
-use crate::agent::{now_ms, unattended};
+use crate::agent::{copies, now_ms, unattended};
 use crate::machine::agent::{entrust, refuse_timer, settings};
-use crate::session::{Choices, Session, VaultFolder};
+use crate::session::home::expanded;
+use crate::session::{Choices, Copies, Session, VaultFolder};
 use crate::vault::gaps::GapKind;
 use crate::vault::keys::VaultSecret;
 
@@ -39,6 +40,7 @@ pub(super) enum Call {
     AcceptGap { kind: GapKind, path: String },
     KeepTargets { path: PathBuf },
     Choose { restores_only: Option<bool>, tells_club: Option<bool> },
+    Copy { folder: PathBuf, keep: bool },
     Sources,
     List { source: String, key: Option<Key>, after: Option<Key> },
     Search { part: String, below: Key, deleted: bool },
@@ -91,6 +93,10 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             (it.restores_only, it.tells_club) =
                 (restores_only.unwrap_or(it.restores_only), tells_club.or(it.tells_club));
         })?),
+        Call::Copy { folder, keep } => {
+            let own = vault.clone();
+            tokio::task::spawn_blocking(move || choose_copy(&own, &folder, keep)).await??
+        }
         Call::Sources => browse::sources(&*visit.open(true).await?),
         Call::List { source, key, after } => {
             browse::list(visit.open(false).await?.source(&source).await?, key, after).await?
@@ -137,6 +143,21 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         }
     };
     Ok(Json(value).into_response())
+}
+
+fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Result<Value> {
+    let folder: PathBuf = expanded(folder.into()).components().collect();
+    ensure!(folder.is_absolute(), "type the whole path of the folder");
+    if keeps {
+        ensure!(
+            settings(vault)?.enabled,
+            "the agent does not look after this vault: choose folders under Settings first"
+        );
+        copies::choose((vault, vault.profile()?.vault), &folder, now_ms())?;
+    } else {
+        Copies::forget(vault, &folder)?;
+    }
+    Ok(copies::objects(vault, now_ms()))
 }
 
 /// The page says what `potluck status` says, by running the same code.

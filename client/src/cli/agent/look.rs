@@ -10,7 +10,7 @@ use crate::agent::report::Report;
 use crate::cli::context::Context;
 use crate::cli::status;
 use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Choices, Session, VaultFolder};
+use crate::session::{Choices, Copies, Session, VaultFolder};
 use crate::tasks::routine::{Record, awaits_friends, to_spread};
 
 /// A cluster that cannot be asked must not hold back the notices about the backups.
@@ -44,6 +44,10 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let by_hand_ms = records.into_iter().flatten().flatten().filter(is_nightly).filter_map(|it| it.succeeded_ms).max();
     let mut findings = Findings::of_runs(&journal, by_hand_ms, hold, now_ms);
     findings.add_paper(vault.words_checked_ms(), now_ms);
+    findings.add_copies(&Copies::of(&vault), now_ms);
+    if let Ok(table) = vault.known_members() {
+        findings.add_versions(env!("CARGO_PKG_VERSION"), table.members().map(|record| &record.software[..]));
+    }
     // The targets of the last look hear of a file that cannot be read.
     match settings {
         Ok(settings) => told.aim(settings.unwrap_or_default().notify),

@@ -15,10 +15,12 @@ use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
 use crate::cli::context::Context;
+use crate::cli::context::from::{Folders, absolute};
 use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
 use crate::session::{Home, VaultFolder};
+use crate::vault::keys::VaultSecret;
 use crate::{ExitCode, human};
 
 /// The environment variable that tells a process that it is the daemon.
@@ -44,12 +46,21 @@ pub(super) fn is_this() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
 }
 
+/// Whether the words take the place of the passphrase, also in the pipe.
+fn needs_words(context: &Context<'_>) -> anyhow::Result<bool> {
+    Ok(!context.options.sources.is_empty() && Folders::of(context)?.vault_here(context).is_none())
+}
+
 /// Starts the daemon and waits until it has mounted. If it fails, this returns its exit code.
 pub(super) fn start(
     context: &Context<'_>,
     announce: impl FnOnce(&Ready) -> io::Result<()>,
 ) -> anyhow::Result<ExitCode> {
-    let passphrase = context.passphrase()?;
+    let passphrase = if needs_words(context)? {
+        Some(Zeroizing::new(context.ask_words()?.words().join(" ")))
+    } else {
+        context.passphrase()?
+    };
     let mut command = Command::new(std::env::current_exe().context("cannot find the path of this program")?);
     command.args(std::env::args_os().skip(1)).env(VARIABLE, "1").env_remove(passphrase::VARIABLE);
     // Tracing writes to standard error, which nobody reads later.
@@ -72,12 +83,18 @@ pub(super) fn start(
 
 /// Opens the vault in the daemon. The daemon leaves its working folder, so that it keeps no disk busy.
 pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Opened)> {
-    let context = Context { home: Home::at(context.home.path().canonicalize()?), ..context };
+    let has_words = needs_words(&context)?;
+    let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
+    let mut context = Context { home: Home::at(home?), ..context };
+    context.options.sources = context.options.sources.iter().map(|it| absolute(it)).collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
     // `Stdin` would keep a copy in its buffer.
     os::unbuffered(io::stdin())?.read_to_string(&mut passphrase)?;
+    if has_words {
+        _ = context.words.set(VaultSecret::from_words(&passphrase)?);
+    }
     let opened = start::open(&context, Some(passphrase).filter(|text| !text.is_empty())).await?;
     Ok((context, path, opened))
 }

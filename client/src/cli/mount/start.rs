@@ -21,6 +21,9 @@ pub(super) type Opened = (Session, Option<SessionError>);
 
 /// Opens the vault also without the cluster, and for commits on a full disk.
 pub(super) async fn open(context: &Context<'_>, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Opened> {
+    if !context.options.sources.is_empty() {
+        return Ok((context.open_with(passphrase).await?, None));
+    }
     let passphrase = passphrase.as_ref().map(|text| text.as_str());
     let open = Session::open_anyway(&context.environment, context.folder()?.frugal(), passphrase);
     let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;

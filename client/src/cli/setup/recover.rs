@@ -1,5 +1,7 @@
 //! `potluck recover`: from the words to the files, the settings and the next backup. The agent does the long part.
 
+mod from_copy;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,14 +15,16 @@ use super::{arrive, needs_terminal};
 use crate::agent::folder::AgentFolder;
 use crate::agent::report::{Report, recovery_object};
 use crate::cli::context::Context;
-use crate::cli::failure::NotCertain;
+use crate::cli::context::from::Folders;
+use crate::cli::failure::{NotCertain, Usage};
 use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::cluster::address::NodeAddress;
 use crate::machine::ways::{self, Loss, Way, Wishes};
-use crate::session::VaultFolder;
+use crate::session::{Copies, VaultFolder};
 use crate::{ExitCode, dates, human};
 
 /// The time between two looks at the agent's progress.
@@ -29,7 +33,8 @@ const TICK: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Nothing on this computer is overwritten. The agent brings the files back, also after Ctrl-C or a \
-restart, and backs up once they are here. Run this again to see how far it is."
+restart, and backs up once they are here. Run this again to see how far it is.\n\
+With --from DIR, a copy gives all that it has. With --words FILE as well, it needs no club."
 )]
 pub(crate) struct Recover {
     /// File with the recovery sheet or its 24 words; - is standard input. Default: you type them
@@ -61,7 +66,28 @@ pub(crate) struct Recover {
 }
 
 pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
-    let (context, is_plain) = (&context.at(args.at), args.computer.is_none() && args.target.is_none() && !args.stolen);
+    if !context.options.sources.is_empty() {
+        let (folders, question) = (
+            Folders::of(context)?,
+            "Is your club still there? Then your newest files and your settings come back too.",
+        );
+        needs_terminal(args.yes)?;
+        let has_club =
+            context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::yes(question, true)?);
+        if !has_club {
+            return Box::pin(without_club(context, &folders, &args)).await;
+        }
+        anyhow::ensure!(
+            folders.copies.len() == context.options.sources.len(),
+            Usage("beside a club, --from takes only copies".into())
+        );
+        for copy in &folders.copies {
+            Copies::choose(&host(context).chosen_vault()?, copy.path(), (context.environment.clock)())?;
+        }
+    }
+    let mut context = context.at(args.at);
+    context.options.sources.clear();
+    let (context, is_plain) = (&context, args.computer.is_none() && args.target.is_none() && !args.stolen);
     let vault = host(context).chosen_vault()?;
     let known = Report::of(&vault, (context.environment.clock)())?.and_then(|report| report.recovery);
     if known.is_some_and(|it| is_plain && (args.yes || it.ended_ms.is_none())) {
@@ -79,6 +105,16 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     let guide = Terminal { context, yes: args.yes, words, sheet: None, locks: false, no_passphrase: false };
     let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await?;
     arrive(context, &arrived, true).await
+}
+
+async fn without_club(context: &Context<'_>, folders: &Folders, args: &Recover) -> anyhow::Result<ExitCode> {
+    let mut context = context.at(None);
+    // Only the words: this computer's own key would hide its backups.
+    context.options.words = context.options.words.take().or(args.sheet.clone()).or(Some("-".into()));
+    let session = folders.open(&context, None, false).await?;
+    let recovery = from_copy::recover(&context, &session, args).await;
+    session.close().await;
+    sum_up(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
 }
 
 /// Shows the agent's progress until the files are back, or one of its runs has ended without them.
@@ -99,7 +135,7 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
         if recovery.ended_ms.is_some() {
             drop(meter);
-            return sum_up(context, &recovery);
+            return sum_up(context, &recovery, "This computer's own backups have begun.");
         }
         let Some(activity) = &report.activity else {
             anyhow::bail!("the agent has stopped. 'potluck recover' goes on from there");
@@ -125,13 +161,13 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
     }
 }
 
-fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery) -> anyhow::Result<ExitCode> {
+fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str) -> anyhow::Result<ExitCode> {
     let Recovery { tally, plan, .. } = recovery;
     if screen.json {
         screen.object(&recovery_object(recovery))?;
     }
     let (files, host) = (human::count(tally.files, "file"), human::name(plan.host.as_bytes()));
-    screen.remark(format!("Back from {host}: {files}. This computer's own backups have begun."))?;
+    screen.remark(format!("Back from {host}: {files}. {next}"))?;
     if tally.put_aside > 0 {
         let (files, aside) = (human::count(tally.put_aside, "file"), human::path(&plan.places.aside));
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;

@@ -181,10 +181,7 @@ impl Reporter for Screen {
                 "only in a cloud and not read: {}. 'Always keep on this device' brings them into the backup",
                 human::count(files, "file")
             )),
-            Event::NodeStore(path) => self.note(format!(
-                "{} is a node's store and is left out: the cluster repairs what it holds",
-                human::path(path)
-            )),
+            Event::NodeStore(path) => self.note(format!("{} {}", human::path(path), why_left_out(path))),
             Event::MountedSnapshots(path) => self
                 .note(format!("{} shows a vault's snapshots, and is left out unless you name it", human::path(path))),
             Event::Secret { path, secret, was_stored } => warn_of_secret(self, path, secret, was_stored),
@@ -218,6 +215,13 @@ impl Reporter for Screen {
             | Event::XattrsMissing { .. }
             | Event::Protected(_) => {}
         }
+    }
+}
+
+fn why_left_out(store: &Path) -> &'static str {
+    match potluck_engine::copy::CopyFolder::open(store) {
+        Ok(_) => "is a copy of a vault, and its blocks are left out",
+        Err(_) => "is a node's store and is left out: the cluster repairs what it holds",
     }
 }
 

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::prune::tell_losses;
 use crate::cli::advice::lost_state_advice;
 use crate::cli::context::Context;
+use crate::cli::context::from::Folders;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::table::{Cell, Table};
@@ -22,6 +23,9 @@ use crate::{ExitCode, human};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;
+
+const NOT_IN_FOLDERS: &str =
+    "cannot be read from these folders. 'potluck copy DIR --verify' mends a copy from the cluster";
 
 /// How long the search for signs of a thief may take.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(3600);
@@ -64,7 +68,10 @@ fn portion(text: &str) -> Result<Part, String> {
 }
 
 pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result<ExitCode> {
-    let session = context.open().await?;
+    let session = match &context.options.sources[..] {
+        [] => context.open().await?,
+        _ => Box::pin(Folders::of(context)?.open(context, context.passphrase()?, false)).await?,
+    };
     let state = state(context, &session).await?;
     let portion = match check.read_data_subset {
         _ if check.read_data => Some(Portion::all()),
@@ -115,7 +122,11 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             ));
         }
         if lacking(None) > 0 {
-            let why = unreadable(Absent::of(&session, checked.away));
+            let why = if session.has_only_folders() {
+                NOT_IN_FOLDERS
+            } else {
+                unreadable(Absent::of(&session, checked.away))
+            };
             screen.warn(format!("{} {why}", human::count(lacking(None), "block")));
         }
         tell_losses(screen, &checked.losses);
@@ -147,6 +158,9 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
 /// The search that `status` has too little time for in a large vault.
 async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
     let (screen, mut guard) = (context.screen, Guarded::of(session));
+    if session.has_only_folders() {
+        return ExitCode::Success;
+    }
     if guard.delay_seconds > 0 {
         waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
         guard.large_deletions.iter().for_each(|large| screen.warn(large.text()));

@@ -23,7 +23,8 @@ use crate::{ExitCode, dates, human};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Make the new vault first: 'potluck vault create TOKEN --name NAME'. All data goes through this \
-machine, and the cluster needs room for both vaults. If the move is interrupted, run it again."
+machine, and the cluster needs room for both vaults. If the move is interrupted, run it again.\n\
+With --from, the data comes from a copy, the new vault may be in another club, and nothing is deleted."
 )]
 pub(crate) struct MoveVault {
     /// The new vault's name on this machine
@@ -43,8 +44,10 @@ pub(crate) struct MoveVault {
 }
 
 pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
-    let (screen, ends, name) = (context.screen, !args.keep && args.at.is_none(), &args.to);
-    let to = Context { vault: Some(name.clone()), ..context.at(None) }.open().await?;
+    let (screen, ends, name) =
+        (context.screen, !args.keep && args.at.is_none() && context.options.sources.is_empty(), &args.to);
+    let options = Options { sources: Vec::new(), ..context.options.clone() };
+    let to = Context { vault: Some(name.clone()), options, ..context.at(None) }.open().await?;
     let from = if ends { context.open_as_owner().await? } else { context.open().await? };
     let state = context.state_at(&from, args.at, ends).await?;
     let planned = Move::plan(&from, &state, &to).await?;
@@ -76,6 +79,10 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         human::count(copied.snapshots, "snapshot"),
         human::count(copied.files, "present file")
     ))?;
+    if !crate::session::Copies::of(from.folder()).all.is_empty() {
+        screen
+            .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
+    }
     to.close().await;
     if !ends {
         from.close().await;

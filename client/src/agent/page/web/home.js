@@ -2,6 +2,7 @@
 /** @import { Activity, Status } from "./types" */
 import { call } from "./agent.js";
 import { showDoors } from "./club.js";
+import { showCopies } from "./copies.js";
 import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
 import { showGapsAndClub } from "./gaps.js";
 
@@ -138,6 +139,8 @@ export async function refresh() {
     else tile("next", "Not planned here", "Choose folders under Settings.");
     showCauses(activity);
     showRecovery(activity);
+    part("copies-part").hidden = !activity;
+    showCopies(activity?.copies ?? []);
     const run = JSON.stringify(activity?.runs[0] ?? null);
     if (run !== lastRun) [lastRun, dueMs] = [run, Math.min(dueMs, Date.now())];
     if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict();

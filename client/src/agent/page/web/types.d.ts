@@ -22,7 +22,10 @@ export interface Source {
   own: boolean; complete: boolean; has_places: boolean;
 }
 
+export interface Copy { folder: string; text: string }
+
 export interface Activity {
+  copies: Copy[];
   working: boolean;
   progress: { progress: string; bytes: number; total?: number; seconds_left?: number } | null;
   waits_for: "paused" | "metered" | "battery" | "hours" | null;
@@ -124,6 +127,7 @@ export interface Calls {
   "pause": [{ minutes: number }, number];
   "accept-gap": [{ kind: string; path: string }, null];
   "keep-targets": [{ path: string }, string[]];
+  "copy": [{ folder: string; keep: boolean }, Copy[]];
   "choose": [{ restores_only?: boolean; tells_club?: boolean }, null];
   "sources": [Nothing, Source[]];
   "list": [{ source: string; key?: string; after?: string }, { trail: Entry[]; entries: Entry[]; more: boolean }];

@@ -1,0 +1,95 @@
+//! The copies that the agent keeps up to date: choosing one, when one is due, and how each stands.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::Duration;
+
+use anyhow::Context;
+use potluck_engine::agent::{AgentFile, Journal};
+use potluck_engine::copy::{CopyError, CopyFolder};
+use potluck_proto::id::VaultId;
+use serde_json::{Value, json};
+
+use crate::human;
+use crate::session::{Copies, KeptCopy, VaultFolder};
+
+/// Enough for a disk to spin up.
+const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, an empty folder is no disk.
+pub(crate) fn choose((vault, id): (&VaultFolder, VaultId), path: &Path, now_ms: u64) -> anyhow::Result<CopyFolder> {
+    let name = human::path(path);
+    anyhow::ensure!(path.to_str().is_some(), "the name {name} is not UTF-8");
+    let copy = match CopyFolder::of(path, id) {
+        Err(why @ CopyError::Absent(_)) if Copies::of(vault).all.contains_key(path) => {
+            let text = format!("{why} To begin a new copy there, first run 'potluck copy --forget {name}'");
+            return Err(anyhow::Error::from(why).context(text));
+        }
+        Err(CopyError::Absent(_)) if !path.parent().is_some_and(Path::is_dir) => {
+            let text = format!("the folder above {name} is not there: is its disk plugged in?");
+            return Err(std::io::Error::new(std::io::ErrorKind::NotFound, text).into());
+        }
+        _ => CopyFolder::begin(path, id)?,
+    };
+    Copies::choose(vault, path, now_ms).context("the copy cannot be noted")?;
+    Ok(copy)
+}
+
+/// Whether a copy's disk is there and answers. A share may hang, so each path has at most one thread that looks.
+fn is_there(path: &Path) -> bool {
+    static LOOKING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+    let looking = || LOOKING.lock().unwrap_or_else(PoisonError::into_inner);
+    let (path, (tell, told)) = (path.to_owned(), mpsc::channel());
+    if !looking().insert(path.clone()) {
+        return false;
+    }
+    std::thread::spawn(move || {
+        let is_absent = matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
+        looking().remove(&path);
+        tell.send(!is_absent)
+    });
+    told.recv_timeout(LOOK_DEADLINE).unwrap_or(false)
+}
+
+/// Those that should be updated, and whose disks are there. It blocks.
+pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
+    let mut all = Copies::of(vault).all;
+    let backup_ms = (!all.is_empty()).then(|| Journal::read(vault).succeeded_ms).flatten();
+    all.retain(|path, kept| kept.is_due(backup_ms, now_ms) && is_there(path));
+    all.into_keys().collect()
+}
+
+fn text(kept: &KeptCopy, now_ms: u64) -> String {
+    let age = |ms: u64| match now_ms.saturating_sub(ms) {
+        ..60_000 => "updated just now".into(),
+        age => format!("updated {} ago", human::span(Duration::from_millis(age))),
+    };
+    let advice = match &kept.failure {
+        Some(why) => format!(". The last try failed: {why}"),
+        None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
+        None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < KeptCopy::OLD_MS) => {
+            ". Damaged blocks had to be replaced: its disk may be failing".into()
+        }
+        None => String::new(),
+    };
+    kept.updated_ms.map_or("not complete yet".into(), age) + &advice
+}
+
+/// A line for each.
+pub(crate) fn lines(vault: &VaultFolder, now_ms: u64) -> Vec<String> {
+    let line =
+        |(path, kept): (&PathBuf, _)| format!("{}: {}", human::path(path), human::name(text(kept, now_ms).as_bytes()));
+    Copies::of(vault).all.iter().map(line).collect()
+}
+
+/// The same for `--json` and the page.
+pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
+    let object = |(path, kept): (&PathBuf, &KeptCopy)| {
+        json!({
+            "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
+            "text": text(kept, now_ms),
+        })
+    };
+    Copies::of(vault).all.iter().map(object).collect()
+}

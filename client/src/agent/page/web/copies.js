@@ -1,0 +1,31 @@
+// The copies on disks of the member's own.
+/** @import { Copy } from "./types" */
+import { call } from "./agent.js";
+import { agrees, attempt, capital, fill, make, part, typed } from "./dom.js";
+
+const folder = typed("copy-folder", HTMLInputElement);
+let shown = "";
+
+/** @param {Copy[]} copies */
+export function showCopies(copies) {
+  if (JSON.stringify(copies) === shown) return;
+  shown = JSON.stringify(copies);
+  fill("copies", ...copies.map(({ folder: path, text }) => {
+    const onclick = () => attempt("copies-said", async () => {
+      if (!(await agrees(`Stop updating the copy in ${path}? Its files stay.`, "Stop"))) return "";
+      showCopies(await call("copy", { folder: path, keep: false }));
+      return "It is left alone from now on.";
+    });
+    const button = make("button", { onclick, ariaLabel: `Stop updating ${path}` }, "Stop");
+    return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, capital(text))), button);
+  }));
+}
+
+part("copy-form").onsubmit = (event) => {
+  event.preventDefault();
+  attempt("copies-said", async () => {
+    showCopies(await call("copy", { folder: folder.value.trim(), keep: true }));
+    folder.value = "";
+    return "The copy begins within a minute, and is updated whenever its disk is there.";
+  }, "Looking at the folder…");
+};

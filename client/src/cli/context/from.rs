@@ -1,0 +1,160 @@
+//! `--from`: opens the vault with copies, or with the folders of stopped nodes.
+//!
+//! A vault that is set up here keeps its cluster, and the folders serve what they have. With `--words`, without a
+//! set-up or without a cluster that answers, they are all that there is.
+
+use std::path::{Path, PathBuf};
+
+use potluck_engine::copy::{CopyError, CopyFolder, Sources};
+use potluck_proto::id::VaultId;
+use zeroize::Zeroizing;
+
+use super::Context;
+use crate::cli::failure::{Missing, NoKey};
+use crate::human;
+use crate::session::home::expanded;
+use crate::session::{Freshness, Opener, Session, VaultFolder};
+use crate::tasks::waiting;
+
+#[cfg(feature = "embedded")]
+mod nodes {
+    pub(super) use potluck_node::store::stopped::is_node;
+
+    use super::{Path, PathBuf, Sources, VaultId};
+
+    /// Returns what could not be read.
+    pub(super) fn add(sources: &mut Sources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
+        let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
+        let known = potluck_node::store::stopped::read(path, vault, &mut found);
+        sources.add_node(known.heads, &known.table);
+        known.unread
+    }
+}
+
+#[cfg(not(feature = "embedded"))]
+mod nodes {
+    use super::{Path, PathBuf, Sources, VaultId};
+
+    pub(super) fn is_node(_: &Path) -> bool {
+        false
+    }
+
+    pub(super) fn add(_: &mut Sources, _: &Path, _: VaultId) -> Vec<PathBuf> {
+        Vec::new()
+    }
+}
+
+/// The folders of `--from`, by their kind.
+pub(in crate::cli) struct Folders {
+    pub(in crate::cli) copies: Vec<CopyFolder>,
+    nodes: Vec<PathBuf>,
+}
+
+/// A folder as it is remembered: absolute, and without a last slash.
+pub(crate) fn absolute(path: &Path) -> std::io::Result<PathBuf> {
+    Ok(std::path::absolute(expanded(path.into()))?.components().collect())
+}
+
+impl Folders {
+    pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
+        let (mut copies, mut nodes) = (Vec::new(), Vec::new());
+        for path in &context.options.sources {
+            let path = absolute(path)?;
+            match CopyFolder::open(&path) {
+                Err(CopyError::Absent(_)) if nodes::is_node(&path) => nodes.push(path),
+                Err(CopyError::Absent(_)) => {
+                    let path = human::path(&path);
+                    let what = "is neither a copy, with a file potluck-copy, nor a node's folder";
+                    return Err(Missing(format!("{path} {what}: is its disk plugged in?")).into());
+                }
+                copy => copies.push(copy?),
+            }
+        }
+        Ok(Self { copies, nodes })
+    }
+
+    /// The vault on this machine that has their keys, unless the user has given the words.
+    pub(in crate::cli) fn vault_here(&self, context: &Context<'_>) -> Option<VaultFolder> {
+        let chosen = context.folder().ok().filter(VaultFolder::is_set_up);
+        let others = context.home.vaults().unwrap_or_default().into_iter().flat_map(|name| context.home.vault(&name));
+        let fits = |folder: &VaultFolder| {
+            self.copies.first().is_none_or(|copy| folder.profile().is_ok_and(|it| it.vault == copy.vault()))
+        };
+        let mut all = chosen.into_iter().chain(others.filter(|_| !self.copies.is_empty() && context.vault.is_none()));
+        all.find(fits).filter(|_| context.options.words.is_none())
+    }
+
+    async fn sources(&self, context: &Context<'_>, vault: VaultId) -> anyhow::Result<Sources> {
+        let (copies, paths) = (self.copies.clone(), self.nodes.clone());
+        let read = context.environment.executor.run(move || {
+            let (mut sources, mut warnings) = (Sources::new(vault), Vec::new());
+            for copy in copies {
+                let name = human::path(copy.path());
+                let is_last = sources.add_copy(copy)?;
+                warnings
+                    .extend((!is_last).then(|| format!("the last state in {name} is damaged: an earlier one counts")));
+            }
+            for path in paths {
+                let unread = nodes::add(&mut sources, &path, vault);
+                warnings.extend(unread.iter().take(3).map(|path| format!("{} cannot be read", human::path(path))));
+            }
+            Ok::<_, CopyError>((sources, warnings))
+        });
+        let (sources, warnings) = waiting(context.screen, "the lists in the folders", read).await??;
+        warnings.into_iter().for_each(|warning| context.screen.warn(warning));
+        Ok(sources)
+    }
+
+    /// Opens the vault. Without `with_cluster` it asks no node.
+    pub(in crate::cli) async fn open(
+        &self,
+        context: &Context<'_>,
+        passphrase: Option<Zeroizing<String>>,
+        with_cluster: bool,
+    ) -> anyhow::Result<Session> {
+        let (env, passphrase) = (&context.environment, passphrase.as_ref().map(|text| text.as_str()));
+        let Some(folder) = self.vault_here(context) else {
+            let words = context.ask_words().map_err(|error| match context.options.words {
+                None if error.is::<crate::session::SessionError>() => {
+                    NoKey("this vault is not set up here: give its 24 words with --words FILE".into()).into()
+                }
+                _ => error,
+            })?;
+            let vault = words.signing().public().into();
+            if let Some(other) = self.copies.iter().find(|copy| copy.vault() != vault) {
+                return Err(NoKey(format!("these words do not open the copy at {}", human::path(other.path()))).into());
+            }
+            return Ok(Session::from_folders(env, self.sources(context, vault).await?, Opener::Words(words)).await?);
+        };
+        let vault = folder.profile()?.vault;
+        if with_cluster {
+            let open = Session::open_anyway(env, folder.clone(), passphrase);
+            let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;
+            let why = match cut_off {
+                Some(why) => why.to_string(),
+                None => match session.read_beside(self.sources(context, vault).await?).await {
+                    Ok(Freshness::PossiblyStale(_)) => {
+                        context.screen.note("few nodes answer. With --words FILE, only the folders are read");
+                        return Ok(session);
+                    }
+                    Ok(_) => return Ok(session),
+                    Err(why) => why.to_string(),
+                },
+            };
+            session.close().await;
+            context.screen.warn(format!("only the folders are read, and may lack the newest backups: {why}"));
+        }
+        Ok(Session::from_folders(env, self.sources(context, vault).await?, Opener::Device(&folder, passphrase)).await?)
+    }
+}
+
+/// Lets a session read from those of its vault's chosen copies that are there.
+pub(in crate::cli) fn use_chosen(session: &Session) {
+    let mut sources = Sources::new(session.vault_id());
+    for path in crate::session::Copies::of(session.folder()).all.keys() {
+        if let Err(error) = CopyFolder::open(path).and_then(|copy| sources.add_copy(copy)) {
+            tracing::debug!(%error, "the nodes stand in for a copy");
+        }
+    }
+    session.read_from(sources);
+}

@@ -1,0 +1,148 @@
+//! `potluck copy`: keeps the whole vault in a folder.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use clap::Args;
+use potluck_engine::copy::CopyFolder;
+use serde_json::json;
+
+use crate::cli::context::Context;
+use crate::cli::context::from::absolute;
+use crate::cli::failure::{self, Missing};
+use crate::cli::options::Options;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::screen::Screen;
+use crate::session::{Copies, Progress, Session, Updated, VaultFolder};
+use crate::{ExitCode, human};
+
+#[derive(Debug, Args)]
+#[command(after_help = "The copy stays encrypted. From now on the agent updates it whenever its disk is there.\n\
+With your 24 words it is all that a restore needs: 'potluck restore --from DIR --words FILE --target FOLDER'.")]
+pub(crate) struct Copy {
+    /// A new folder, such as /media/disk/Potluck, or the one with the copy
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+    /// Read the whole copy back, and not only a sample
+    #[arg(long)]
+    verify: bool,
+    /// Stop looking after this copy. Its files stay
+    #[arg(long, conflicts_with = "verify")]
+    forget: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<ExitCode> {
+    let (screen, path) = (context.screen, absolute(&args.folder)?);
+    let name = human::path(&path);
+    if args.forget {
+        let was_chosen = Copies::forget(&context.folder()?, &path)?;
+        anyhow::ensure!(
+            was_chosen,
+            Missing(format!("{name} is none of this computer's copies: 'potluck status' lists them"))
+        );
+        screen.remark(format!("Potluck leaves {name} alone from now on."))?;
+        return Ok(ExitCode::Success);
+    }
+    let mut context = context.at(None);
+    // Older folders must not take revocations out of the copy.
+    if !context.options.sources.is_empty() && CopyFolder::open(&path).is_ok() {
+        context.options.sources.push(path.clone());
+    }
+    let (context, session, begun) = (&context, context.open().await?, Instant::now());
+    let copy = crate::agent::copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
+    if potluck_proto::os::is_same_disk(&path, session.folder().path()) && !session.has_only_folders() {
+        screen.note(format!("{name} is on the disk of this computer's keys, and would be lost with it"));
+    }
+    let updated = update(context, &session, &path, Ok(copy), args.verify).await;
+    session.close().await;
+    let updated = updated?;
+    if screen.json {
+        let mut object = json!(updated);
+        (object["folder"], object["seconds"]) = (path.to_string_lossy().into(), begun.elapsed().as_secs_f64().into());
+        screen.object(&object)?;
+    }
+    let Updated { blocks, fetched_bytes, verified, deleted, leftovers, given_back, not_taken, .. } = updated;
+    let asides = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
+    let asides = asides.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
+    let (blocks, fetched) = (human::count(blocks, "block"), human::size(fetched_bytes));
+    screen.remark(format!(
+        "The copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
+        String::from_iter(asides)
+    ))?;
+    if given_back > 0 {
+        screen.remark(format!("The cluster had lost {}, and has them again.", human::count(given_back, "block")))?;
+    }
+    Ok(match (updated.lost, not_taken) {
+        (0, 0) => ExitCode::Success,
+        (0, _) => ExitCode::Unavailable,
+        _ => ExitCode::Damaged,
+    })
+}
+
+/// Updates a copy, and notes how that has gone.
+pub(crate) async fn update(
+    context: &Context<'_>,
+    session: &Session,
+    path: &Path,
+    copy: anyhow::Result<CopyFolder>,
+    verifies_all: bool,
+) -> anyhow::Result<Updated> {
+    let (screen, progress, begun_ms) = (context.screen, Arc::new(Progress::default()), (context.environment.clock)());
+    let mut meter = Meter::bytes(screen, "copying", 0);
+    meter.follow(&progress, session);
+    let updated = async { anyhow::Ok(session.update_copy(&copy?, verifies_all, &progress).await?) }.await;
+    drop(meter);
+    let (vault, now_ms) = (session.folder(), (context.environment.clock)());
+    Copies::note(vault, path, updated.as_ref().map(|_| begun_ms).map_err(|why| (failure::text(why), now_ms)))?;
+    let updated = updated?;
+    if updated.lost > 0 {
+        let (blocks, name) = (human::count(updated.lost, "lost block"), human::path(path));
+        screen.warn(format!("the copy lacks {blocks}: 'potluck check --from {name}' names the files"));
+    }
+    if updated.mended > 0 {
+        Copies::note_damage(vault, path, now_ms)?;
+        let blocks = human::count(updated.mended, "damaged block");
+        screen.warn(format!("{blocks} of the copy had to be fetched again: its disk may be failing"));
+    }
+    if let Some(why) = &updated.refusal {
+        let blocks = human::count(updated.not_taken, "block");
+        screen.warn(format!("the cluster has lost {blocks} that the copy has, and does not take them back: {why}"));
+    }
+    Ok(updated)
+}
+
+/// Before a loss is accepted: the copies may have what is given up, so they must not follow the vault unasked.
+pub(super) fn spare_copies(screen: &Screen, vault: &VaultFolder) -> std::io::Result<()> {
+    for path in Copies::of(vault).all.into_keys() {
+        Copies::forget(vault, &path)?;
+        let name = human::path(&path);
+        screen.warn(format!(
+            "the copy in {name} may have what is given up here, so it is not updated any more. Get your files with \
+             'potluck restore --from {name} --words FILE'. Afterwards 'potluck copy {name}' lets it follow again"
+        ));
+    }
+    Ok(())
+}
+
+/// `agent copy`: updates the chosen copies that are due and there.
+pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
+    let (vault, clock) = (context.folder()?, &context.environment.clock);
+    let download = crate::agent::selection::Selection::read(&vault).ok().and_then(|it| it.download_limit());
+    let speed = crate::session::Speed { download, ..context.environment.speed };
+    let environment = crate::session::Environment { speed, ..context.environment.clone() };
+    for path in crate::agent::copies::due(&vault, clock()) {
+        match Session::open(&environment, crate::agent::unattended(&vault)?, None).await {
+            Ok(session) => {
+                let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
+                let updated = update(context, &session, &path, copy, false).await;
+                updated.err().iter().for_each(|why| context.screen.warn(failure::text(why)));
+                session.close().await;
+            }
+            Err(why) => Copies::note(&vault, &path, Err((why.to_string(), clock())))?,
+        }
+    }
+    Ok(())
+}
