@@ -188,6 +188,15 @@ step_released() {
     "$check" "$PROGRAM"
 }
 
+step_reader() {
+    local reader=client/engine/src/copy/read.py tools=target/reader/bin
+    command -v zstd >/dev/null || install_packages zstd
+    need_reader_packages
+    $tools/ruff check --no-cache --target-version py39 --line-length 120 --extend-select E501 $reader
+    $tools/mypy --strict --cache-dir target/reader/cache $reader
+    POTLUCK_PYTHON=$tools/python tests/reader "$PROGRAM"
+}
+
 step_library() {
     local check=../shared/released/library
     [ -x "$check" ] || skip "there is no $check"

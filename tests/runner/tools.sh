@@ -26,6 +26,16 @@ need_ruff() {
     PATH=$PATH:$tools/bin
 }
 
+# What read.py imports, and its linters.
+need_reader_packages() {
+    local tools=$PWD/target/reader
+    local wanted=(blake3==1.0.12 cryptography==51.0.1 mnemonic==0.21 zstandard==0.26.0 mypy==2.5.0 ruff==0.17.8)
+    [ "$(cat "$tools/installed" 2>/dev/null)" != "${wanted[*]}" ] || [ ! -x "$tools/bin/python" ] || return 0
+    python3 -m venv --clear "$tools" || { install_packages python3-venv && python3 -m venv --clear "$tools"; }
+    "$tools/bin/pip" install --quiet "${wanted[@]}"
+    echo "${wanted[*]}" >"$tools/installed"
+}
+
 # Debian's are too old. Without micromamba, the cases take those on the PATH, or are skipped.
 need_gateway_clients() {
     local tools=$PWD/target/gateway-clients
