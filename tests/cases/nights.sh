@@ -1,12 +1,11 @@
 # A backup-only device beside an owner who rarely writes.
+source "$cases/losing.bash"
 
 # guest [PROGRAM]: sets up a backup-only device in the folder `night`.
 guest() { "${1:-potluck}" vault join "$(potluck device add night -q)" --home night --no-passphrase; }
 
 # tags: the tags of all snapshots, oldest first, on one line.
 tags() { potluck snapshots --json | grep -o '"tags":\["[^"]*' | cut -d '"' -f 4 | xargs; }
-
-shards() { potluck node status --data "node$1" | awk '$1 == "shards" { print $2 }'; }
 
 # forget_during_a_backup PROGRAM: that program runs on the device.
 forget_during_a_backup() {
@@ -43,19 +42,6 @@ case_a_night_that_the_owner_has_only_forgotten_is_brought_back() {
     potluck forget --keep-last 1
     potluck undelete latest
     same "$(tags)" 'v1 v2'
-}
-
-# lose COMMAND...: it stores one block without parity on three nodes, and the holder gets a new disk.
-lose() {
-    local n holder
-    for n in 1 2 3; do shards $n >"before$n"; done
-    "$@"
-    for n in 1 2 3; do same "$(shards $n)" "$(<"before$n")" || holder=$n; done
-    stop "$holder"
-    rm -r "node$holder/store"
-    potluck node fsck --new-store "node$holder" </dev/null
-    start "$holder"
-    for n in 1 2 3; do eventually sees $n 3; done
 }
 
 case_a_vault_goes_on_after_its_newest_state_is_lost() {

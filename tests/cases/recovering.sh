@@ -18,6 +18,28 @@ case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     [ ! -e home/kate/Documents/letter.txt ]
 }
 
+case_a_copy_spares_the_download_and_the_club_adds_what_is_newer() {
+    club
+    install -d -o 65534 disk
+    house cat
+    at cat sh -c 'head -c 8M /dev/urandom >film'
+    joins cat --no-backup
+    backs_up cat
+    at cat potluck copy "$here/disk/c"
+    at cat potluck copy "$here/disk/c" --forget
+    has cat letter.txt newer
+    backs_up cat
+    loses cat
+    house kate
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --from "$here/disk/c"
+    cmp lost-cat/film home/kate/film
+    same "$(<home/kate/letter.txt)" newer
+    received=$(on kate cat /proc/net/dev | awk '/:/ && $1 != "lo:" { sum += $2 } END { print sum }')
+    [ "$received" -gt 0 ]
+    [ "$received" -lt 4000000 ]
+    eventually eval "at kate potluck snapshots --from '$here/disk/c' --words '$here/cat.txt' | grep kate-pc"
+}
+
 case_the_words_are_typed_once_whatever_becomes_of_the_addresses() {
     club
     cat_is_lost

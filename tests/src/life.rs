@@ -6,6 +6,7 @@
 
 mod acts;
 mod audit;
+pub mod copies;
 mod desk;
 mod greed;
 pub mod household;

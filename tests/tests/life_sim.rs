@@ -144,6 +144,12 @@ fn each_file_comes_back_or_its_member_is_told() {
     assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
 }
 
+#[test]
+fn a_copy_always_restores_its_last_complete_state() {
+    let seen = life::copies::live(sim::seed(1), 22).unwrap();
+    assert!(seen.cut_short > 0 && seen.deleted > 0, "{seen:?}");
+}
+
 /// Lives `POTLUCK_LIVES` years from `POTLUCK_SIM_SEED` on. The member of each tenth seed has no trouble.
 #[test]
 #[ignore = "tests/soak years runs it"]

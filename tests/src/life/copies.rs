@@ -1,0 +1,97 @@
+//! Seeded weeks of a vault and its copy: backups, prunes, updates that are cut short, and a disk in a drawer.
+//!
+//! The oracle has two rules. The copy alone restores the files of its last complete update. And it still has each state
+//! that it had within the vault's delay.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::desk::{self, DAY, Desk};
+use super::members::text;
+use super::processes::field;
+use crate::sim::Network;
+use crate::vaults::noise;
+
+const DELAY_DAYS: u32 = 8;
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+/// What the weeks have seen.
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// Updates that ended without a new state.
+    pub cut_short: u32,
+    /// Blocks that have left the copy.
+    pub deleted: u64,
+}
+
+/// Lives so many days.
+pub fn live(seed: u64, days: u32) -> anyhow::Result<Seen> {
+    desk::simulate(seed, days, move |network| weeks(network, seed, days))
+}
+
+fn files_in(folder: &Path) -> std::io::Result<Files> {
+    let file = |entry: fs::DirEntry| Ok((text(entry.file_name().as_ref()), fs::read(entry.path())?));
+    fs::read_dir(folder)?.map(|entry| file(entry?)).collect()
+}
+
+/// The latest backup that the copy alone gives.
+async fn restored(desk: &mut Desk, more: &[&str]) -> anyhow::Result<Files> {
+    let [copy, sheet, target] = ["copy", "sheet", "restored"].map(|name| text(&desk.top.join(name)));
+    desk.run(&[&["restore", "--flat", "--from", &copy, "--words", &sheet, "--target", &target], more].concat()).await?;
+    let files = files_in(target.as_ref())?;
+    Ok(fs::remove_dir_all(target).map(|()| files)?)
+}
+
+async fn weeks(network: Network, seed: u64, days: u32) -> anyhow::Result<Seen> {
+    let (mut desk, mut rng) =
+        (Desk::set_up(network, seed, 3, &format!("{DELAY_DAYS}d")).await?, StdRng::seed_from_u64(seed));
+    let [home, copy, drawer] = ["home", "copy", "drawer"].map(|name| desk.top.join(name));
+    fs::create_dir(&home)?;
+    // Each state of the copy: its day, a time at which it was the last, and its files.
+    let (mut seen, mut states) = (Seen::default(), Vec::<(u32, u64, Files)>::new());
+    for day in 0..days {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        let size = if rng.random_ratio(1, 4) { 1_200_000 } else { 80_000 };
+        fs::write(home.join(day.to_string()), noise(rng.random(), size))?;
+        day.checked_sub(2).map(|old| fs::remove_file(home.join(old.to_string()))).transpose()?;
+        let is_away = day > 0 && rng.random_ratio(1, 3);
+        is_away.then(|| fs::rename(&copy, &drawer)).transpose()?;
+        desk.run(&["backup", &text(&home)]).await?;
+        if rng.random_ratio(1, 2) {
+            desk.run(&["forget", "--keep-last", "1", "--prune"]).await?;
+        }
+        is_away.then(|| fs::rename(&drawer, &copy)).transpose()?;
+        let (files, is_cut) = (files_in(&home)?, day > 0 && rng.random_ratio(1, 3));
+        if is_cut {
+            desk.processes.command(&desk.cluster, &desk.device, &["copy", &text(&copy)], ());
+            tokio::time::sleep(Duration::from_millis(rng.random_range(1..700))).await;
+            desk.processes.interrupt(|()| true);
+            desk.processes.ended().await;
+        } else {
+            seen.deleted += field(&desk.run(&["copy", &text(&copy)]).await?, "deleted").as_u64().unwrap_or(0);
+        }
+        let got = restored(&mut desk, &[]).await?;
+        if got == files {
+            states.push((day, desk.cluster.clock()() + 60_000, files));
+        } else {
+            ensure!(is_cut && states.last().is_some_and(|last| last.2 == got), "day {day}: the copy has other files");
+            seen.cut_short += 1;
+        }
+        if let Some((made, time_ms, files)) = states.iter().find(|(made, ..)| made + DELAY_DAYS > day) {
+            let time = jiff::Timestamp::from_millisecond(*time_ms as i64)?.to_string();
+            ensure!(
+                restored(&mut desk, &["--at", &time]).await? == *files,
+                "day {day}: the state of day {made} is gone"
+            );
+        }
+        desk.sleep(DAY).await;
+    }
+    Ok(seen)
+}
