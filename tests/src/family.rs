@@ -8,6 +8,7 @@
 
 mod archive;
 pub mod club;
+mod copying;
 pub mod generated;
 pub mod heap;
 mod hollow;
@@ -86,6 +87,8 @@ pub struct Family {
     cluster: SimCluster,
     heads: Vec<Arc<Head>>,
     laptop: Laptop,
+    /// Those that the nodes had at first.
+    stripes: Vec<Arc<Stripe>>,
     /// The folder that the nightly device backs up.
     pictures: PathBuf,
     /// A snapshot's tree with as many files, which restore without a request.
@@ -157,9 +160,10 @@ impl Family {
         let capacity = Some(ByteSize(CAPACITY));
         cluster.configure(Settings { capacity, survey_interval: year, scrub_time: year, ..quiet });
         let heads = load(&mut cluster, &archive.stripes).await?;
+        let stripes = std::mem::take(&mut archive.stripes);
         drop(archive);
 
-        let family = Self { cluster, heads, laptop, pictures, notes, week_ms };
+        let family = Self { cluster, heads, laptop, stripes, pictures, notes, week_ms };
         let (nightly, _) =
             Session::join_vault(&family.laptop.environment(), family.laptop.nightly(), &token, Protection::Bare)
                 .await?;

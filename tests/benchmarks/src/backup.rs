@@ -4,6 +4,8 @@
 //! The floor is restic's time in the same run, if restic is installed. Restores start with a cold page cache. restic
 //! encrypts and writes everything once; Potluck also codes it and waits for eight nodes to sync.
 
+pub(super) mod copy;
+
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

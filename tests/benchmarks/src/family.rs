@@ -24,6 +24,9 @@ const TEN_MINUTES: Duration = Duration::from_secs(600);
 /// A restore that reads a finished file again takes so many seconds: 2 MB at 65 MB/s.
 const REHASH: f64 = 0.031;
 
+/// The same for a stripe of the copy: 10 MB.
+const REREAD: f64 = 0.16;
+
 /// The goals of one job: requests, megabytes and seconds.
 type Goals = [Option<f64>; 3];
 
@@ -33,6 +36,10 @@ struct Report {
 }
 
 impl Report {
+    fn of(files: u64) -> Self {
+        Self { size: format!("{} GB", files * (FULL_BYTES / FILES) / 1_000_000_000), figures: Vec::new() }
+    }
+
     fn add(&mut self, job: &str, cost: Cost, [requests, megabytes, seconds]: Goals) {
         // A run takes long, so show that it goes on.
         eprintln!("{}: {job}: {cost:?}", self.size);
@@ -51,15 +58,35 @@ impl Report {
     }
 }
 
+fn files_for(effort: Effort) -> u64 {
+    (effort.bytes(FULL_BYTES, FULL_BYTES / 100) / (FULL_BYTES / FILES)).max(10_000).next_multiple_of(1000)
+}
+
+/// The copy on a disk, at one size. An update's time includes the real time, and a slow disk's for its sample.
+pub(super) fn copy(effort: Effort) -> Result<Vec<Figure>> {
+    let mut report = Report::of(files_for(effort));
+    sim::run(SEED, between(), NEVER, async |network| {
+        let family = Family::new(network, SEED, files_for(effort), Lists::InSpine).await?;
+        let copy = family.begin_copy().await?;
+        family.night(100).await?;
+        let (mut cost, updated) = family.update_copy(&copy).await?;
+        cost.time += cost.real_time + Duration::from_secs_f64(updated.verified as f64 * REREAD);
+        report.add("the copy's update after 100 photos", cost, [None, Some(2.0), Some(60.0)]);
+        let (cost, new) = family.restore_with_old_copy(&copy, 5).await?;
+        report.add("a restore with a month-old copy", cost, [None, Some(1.1 * new as f64 / 1e6), None]);
+        anyhow::Ok(())
+    })?;
+    Ok(report.figures)
+}
+
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let sizes = match effort {
         Effort::Full => vec![FILES / 100, FILES / 10, FILES],
-        _ => vec![(effort.bytes(0, FULL_BYTES / 100) / (FULL_BYTES / FILES)).max(10_000).next_multiple_of(1000)],
+        _ => vec![files_for(effort)],
     };
     let mut reports = Vec::new();
     for files in sizes {
-        let mut report =
-            Report { size: format!("{} GB", files * (FULL_BYTES / FILES) / 1_000_000_000), figures: Vec::new() };
+        let mut report = Report::of(files);
         sim::run(SEED, between(), NEVER, async |network| {
             let family = Family::new(network, SEED, files, Lists::InSpine).await?;
             upkeep(&family, files, &mut report).await?;

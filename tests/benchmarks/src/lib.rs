@@ -56,6 +56,8 @@ const BENCHES: &[Bench] = &[
     ("growth", growth::run),
     ("inventory", inventory::run),
     ("backup", backup::run),
+    ("copy", backup::copy::run),
+    ("family-copy", family::copy),
     ("mount", mount::run),
     ("gateway", gateway::run),
 ];

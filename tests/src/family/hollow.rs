@@ -2,8 +2,11 @@
 //!
 //! Their headers, hashes and parity are true. A node finds them in sealed segments, which are made up as it reads them.
 
+use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -119,6 +122,20 @@ impl Stripe {
 
     pub(super) fn scheme(&self) -> Scheme {
         self.shape.scheme
+    }
+
+    /// Writes it into a copy, as a sparse file.
+    pub(super) fn write_into(&self, copy: &Path) -> io::Result<()> {
+        let (folder, k) = (copy.join(format!("blocks/{:02x}", self.id.0[0])), self.scheme().k());
+        fs::create_dir_all(&folder)?;
+        let file = File::create(folder.join(self.id.to_string()))?;
+        let front = [&(self.header.len() as u32).to_le_bytes()[..], &self.header].concat();
+        let start_of = |index: usize| (front.len() + index * self.shape.shard_len) as u64;
+        file.write_all_at(&front, 0)?;
+        for (index, shard) in self.shards.iter().take(k).enumerate() {
+            file.write_all_at(shard, start_of(index) + self.column as u64)?;
+        }
+        file.set_len(start_of(k))
     }
 
     /// The header of a shard's record, without its place and hash.

@@ -25,18 +25,18 @@ use crate::vaults::noise;
 const PHOTO: u64 = 6_000_000;
 
 /// Bytes of a file that is stored to be moved.
-const DOCUMENT: u64 = 1_000_000;
+pub(super) const DOCUMENT: u64 = 1_000_000;
 
 /// A job that is killed more often than this does not end.
 const KILLS: usize = 100;
 
-fn write_files(folder: &Path, seed: u64, count: u64, len: u64) -> Result<()> {
+pub(super) fn write_files(folder: &Path, seed: u64, count: u64, len: u64) -> Result<()> {
     fs::create_dir_all(folder)?;
     (0..count).try_for_each(|it| Ok(fs::write(folder.join(format!("{it:06}")), noise(seed << 32 | it, len as usize))?))
 }
 
 impl Family {
-    async fn with<T>(&self, folder: VaultFolder, job: impl AsyncFnOnce(&Session) -> Result<T>) -> Result<T> {
+    pub(super) async fn with<T>(&self, folder: VaultFolder, job: impl AsyncFnOnce(&Session) -> Result<T>) -> Result<T> {
         let session = self.laptop.open(folder).await?;
         let result = job(&session).await;
         session.close().await;
@@ -55,7 +55,7 @@ impl Family {
     }
 
     /// Returns the snapshot's id, and the bytes of the files that were read.
-    async fn back_up(&self, device: VaultFolder, folder: &Path) -> Result<(String, u64)> {
+    pub(super) async fn back_up(&self, device: VaultFolder, folder: &Path) -> Result<(String, u64)> {
         self.with(device, async |session| {
             let source = Source::files(&[folder.into()])?;
             let backup = Backup::new(session, &source, BackupOptions::default());

@@ -41,3 +41,17 @@ fn a_sample_proves_only_what_it_reads() {
         assert!(week.requests <= 1500 && week.seeks <= 1500 && week.bytes <= 300_000_000, "{week:?}");
     });
 }
+
+#[test]
+fn only_what_a_copy_lacks_crosses_the_line() {
+    sim::run(seed(), between(), seconds(86_400), async |network| {
+        let family = Family::new(network, seed(), FILES / 1000, Lists::InSpine).await.unwrap();
+        let copy = family.begin_copy().await.unwrap();
+        family.night(2).await.unwrap();
+        let (update, _) = family.update_copy(&copy).await.unwrap();
+        assert!(update.bytes <= 1_000_000 && update.time <= seconds(10), "{update:?}");
+        let (restore, new) = family.restore_with_old_copy(&copy, 1).await.unwrap();
+        // Each of the 30 nights has its metadata too. Without the copy, it would be twice the new bytes.
+        assert!(restore.bytes <= new + 30 * 200_000, "{restore:?} for {new} new bytes");
+    });
+}

@@ -1,0 +1,75 @@
+//! What a family does with its copy on a disk. The copy's files are as hollow as the nodes' are.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use potluck::archive::{Event, Restore, RestoreOptions, Selection};
+use potluck::session::{Copies, Home, Progress, Session, Updated};
+use potluck::vault::entry::Entry;
+use potluck_engine::copy::{CopyFolder, Sources};
+
+use super::jobs::{DOCUMENT, write_files};
+use super::{Cost, Family};
+
+const NIGHTS: u64 = 30;
+
+impl Family {
+    /// A complete copy that the laptop looks after. Its hollow stripes have not crossed the line.
+    pub async fn begin_copy(&self) -> Result<CopyFolder> {
+        let owner = &self.laptop.owner;
+        let copy = CopyFolder::begin(&self.cluster.new_folder()?, owner.profile()?.vault)?;
+        self.stripes.iter().try_for_each(|stripe| stripe.write_into(copy.path()))?;
+        Copies::choose(owner, copy.path(), self.cluster.clock()())?;
+        self.update_copy(&copy).await?;
+        Ok(copy)
+    }
+
+    /// Brings it up to date.
+    pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, Updated)> {
+        let update = async |session: &Session| Ok(session.update_copy(copy, false, &Progress::default()).await?);
+        let (cost, updated) = self.measure(self.with(self.laptop.owner.clone(), update)).await?;
+        ensure!(updated.verified > 0 && updated.mended == 0, "{updated:?}");
+        Ok((cost, updated))
+    }
+
+    /// Backs a folder up for a month while the copy is in a drawer, and restores it with the copy and without a
+    /// catalog. Each night brings so many documents. Also returns the bytes that are newer than the copy.
+    pub async fn restore_with_old_copy(&self, copy: &CopyFolder, documents: u64) -> Result<(Cost, u64)> {
+        let (folder, drawer) = (self.pictures.with_extension("month"), copy.path().with_extension("drawer"));
+        let part = |night: u64| PathBuf::from(format!("night-{night}"));
+        write_files(&folder.join(part(0)), 1000, NIGHTS * documents, DOCUMENT)?;
+        let (_, (mut last, _)) = self.measure(self.back_up(self.laptop.nightly(), &folder)).await?;
+        self.update_copy(copy).await?;
+        fs::rename(copy.path(), &drawer)?;
+        for night in 1..=NIGHTS {
+            write_files(&folder.join(part(night)), 1000 + night, documents, DOCUMENT)?;
+            (_, (last, _)) = self.measure(self.back_up(self.laptop.nightly(), &folder)).await?;
+        }
+        fs::rename(&drawer, copy.path())?;
+        fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
+
+        let (key, target) = (format!("{}/", folder.display()).split_off(1), self.cluster.new_folder()?);
+        let restore = self.with(self.laptop.owner.clone(), async |session| {
+            let mut sources = Sources::new(copy.vault());
+            sources.add_copy(copy.clone())?;
+            session.read_from(sources);
+            let state = session.state().await?;
+            let kept = session.snapshots(&state).await?.into_iter().find(|kept| kept.id == last);
+            let snapshot = kept.context("the last backup is not listed")?.snapshot;
+            let (reader, home) = (session.reader(&state.at(&snapshot)), Home::at(self.laptop.owner.path().into()));
+            let (options, reporter) = (RestoreOptions::default(), |_: Event<'_>| ());
+            let restore = Restore { session, reader: &reader, home: &home, options, reporter: &reporter };
+            restore.snapshot(&Selection::new(&snapshot, vec![(key.clone().into(), Entry::dir())]), &target).await?;
+            Ok(())
+        });
+        let (cost, ()) = self.measure(restore).await?;
+        for night in (0..=NIGHTS).map(part) {
+            for file in fs::read_dir(folder.join(&night))? {
+                let (file, restored) = (file?, target.join(&key).join(&night));
+                ensure!(fs::read(restored.join(file.file_name()))? == fs::read(file.path())?, "{file:?} differs");
+            }
+        }
+        Ok((cost, NIGHTS * documents * DOCUMENT))
+    }
+}
