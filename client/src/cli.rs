@@ -384,7 +384,7 @@ impl Arguments {
 
 async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let options = command.options_over(&root);
-    let refusal = "--from is for commands that only read, such as restore, mount, ls and check";
+    let refusal = "--from is for commands that read files, such as restore, mount, ls and check";
     anyhow::ensure!(options.sources.is_empty() || command.reads_folders(), failure::Usage(refusal.into()));
     let context = || Context::new(options.clone(), screen);
     let brief = || context().map(Context::brief);

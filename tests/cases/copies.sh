@@ -55,7 +55,11 @@ case_wrong_folders_and_words_are_refused() {
     says 'holds other files'
     ends 3 potluck copy no/such/disk
     ends 3 potluck ls --from f
+    ends 3 potluck copy c --verify
     potluck copy c
+    for wrong in . c/blocks/inner f/a; do ends 2 potluck copy $wrong; done
+    ends 3 potluck ls --from .
+    says 'did you mean .*/c\?'
     ends 4 potluck ls --from c --words words.txt
     says 'do not open the copy'
     POTLUCK_HOME=$here/nowhere ends 4 potluck ls --from c

@@ -157,8 +157,7 @@ impl<'a> Context<'a> {
             self.screen.warn(doubt);
         }
         if session.has_only_folders() {
-            self.screen
-                .note(format!("the folders have the vault as of {}", human::date(session.last_commit_ms().await?)));
+            self.screen.note(format!("--from gives the vault as of {}", human::date(session.last_commit_ms().await?)));
         }
         self.tell_conflicts(&state.conflicts);
         Ok(state)

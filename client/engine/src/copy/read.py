@@ -673,6 +673,8 @@ class Vault:
         need(name == "latest" or len({each.id for each in found}) == 1, f"several snapshots begin with '{name}'")
         snapshot = self.latest(found)
         say(f"snapshot {snapshot}")
+        if name == "latest" and len(found) > 1:
+            say(f"this is one of {len(found)} backups. Others may have other folders: see the command 'snapshots'")
         return self.walk(snapshot.files, "the list of files")
 
 

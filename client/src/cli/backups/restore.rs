@@ -222,9 +222,10 @@ async fn tell_of_other_folder(context: &Context<'_>, reader: &Reader, kept: &Lis
     {
         context.screen.remark(format!(
             "This computer has no /{}. To put its contents into the folder that takes its place: \
-             potluck restore {} --flat --target FOLDER",
+             potluck restore {} --flat --target FOLDER{}",
             human::name(&key),
-            short(&kept.id)
+            short(&kept.id),
+            if context.options.sources.is_empty() { "" } else { ", with the same --from and --words" }
         ))?;
     }
     Ok(())

@@ -44,6 +44,9 @@ mod nodes {
     }
 }
 
+/// Most entries of a wrong folder that are searched for a copy.
+const NEIGHBOURS: usize = 1000;
+
 /// The folders of `--from`, by their kind.
 pub(in crate::cli) struct Folders {
     pub(in crate::cli) copies: Vec<CopyFolder>,
@@ -55,6 +58,12 @@ pub(crate) fn absolute(path: &Path) -> std::io::Result<PathBuf> {
     Ok(std::path::absolute(expanded(path.into()))?.components().collect())
 }
 
+/// A copy right below this folder, as at the top of a disk.
+pub(in crate::cli) fn copy_below(folder: &Path) -> Option<PathBuf> {
+    let entries = std::fs::read_dir(folder).ok()?.flatten().take(NEIGHBOURS);
+    entries.map(|entry| entry.path()).find(|path| CopyFolder::open(path).is_ok())
+}
+
 impl Folders {
     pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
         let (mut copies, mut nodes) = (Vec::new(), Vec::new());
@@ -63,9 +72,12 @@ impl Folders {
             match CopyFolder::open(&path) {
                 Err(CopyError::Absent(_)) if nodes::is_node(&path) => nodes.push(path),
                 Err(CopyError::Absent(_)) => {
-                    let path = human::path(&path);
                     let what = "is neither a copy, with a file potluck-copy, nor a node's folder";
-                    return Err(Missing(format!("{path} {what}: is its disk plugged in?")).into());
+                    let advice = match copy_below(&path) {
+                        Some(copy) => format!("did you mean {}?", human::path(&copy)),
+                        None => "is its disk plugged in?".into(),
+                    };
+                    return Err(Missing(format!("{} {what}: {advice}", human::path(&path))).into());
                 }
                 copy => copies.push(copy?),
             }

@@ -77,6 +77,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         if !has_club {
             return Box::pin(without_club(context, &folders, &args)).await;
         }
+        context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
         anyhow::ensure!(
             folders.copies.len() == context.options.sources.len(),
             Usage("beside a club, --from takes only copies".into())

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use clap::Args;
-use potluck_engine::copy::CopyFolder;
+use potluck_engine::copy::{CopyError, CopyFolder};
 use serde_json::json;
 
 use crate::cli::context::Context;
-use crate::cli::context::from::absolute;
-use crate::cli::failure::{self, Missing};
+use crate::cli::context::from::{absolute, copy_below};
+use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
@@ -24,7 +24,7 @@ pub(crate) struct Copy {
     /// A new folder, such as /media/disk/Potluck, or the one with the copy
     #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// Read the whole copy back, and not only a sample
+    /// Read the whole copy back, and not only a sample. Without a club, use 'potluck check --from DIR --read-data'
     #[arg(long)]
     verify: bool,
     /// Stop looking after this copy. Its files stay
@@ -46,9 +46,12 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         screen.remark(format!("Potluck leaves {name} alone from now on."))?;
         return Ok(ExitCode::Success);
     }
-    let mut context = context.at(None);
+    let (mut context, exists) = (context.at(None), !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_))));
+    if !exists {
+        refuse_wrong_place(&path, args.verify)?;
+    }
     // Older folders must not take revocations out of the copy.
-    if !context.options.sources.is_empty() && CopyFolder::open(&path).is_ok() {
+    if exists && !context.options.sources.is_empty() {
         context.options.sources.push(path.clone());
     }
     let (context, session, begun) = (&context, context.open().await?, Instant::now());
@@ -69,7 +72,8 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     let asides = asides.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
     let (blocks, fetched) = (human::count(blocks, "block"), human::size(fetched_bytes));
     screen.remark(format!(
-        "The copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
+        "The {}copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
+        if exists { "" } else { "new " },
         String::from_iter(asides)
     ))?;
     if given_back > 0 {
@@ -80,6 +84,19 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         (0, _) => ExitCode::Unavailable,
         _ => ExitCode::Damaged,
     })
+}
+
+/// A slip of the hand must not begin a copy, which downloads everything.
+fn refuse_wrong_place(path: &Path, verifies: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(!path.is_file(), Usage(format!("{} is a file: name a folder", human::path(path))));
+    let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);
+    if let Some(copy) = above.or_else(|| copy_below(path)) {
+        return Err(
+            Usage(format!("there is a copy in {}: name that, or a folder beside it", human::path(&copy))).into()
+        );
+    }
+    anyhow::ensure!(!verifies, CopyError::Absent(path.into()));
+    Ok(())
 }
 
 /// Updates a copy, and notes how that has gone.
