@@ -8,9 +8,9 @@
 //! on files, and `upkeep` on the whole vault.
 
 mod clock;
-pub mod copies;
+mod copies;
 mod environment;
-mod error;
+pub mod error;
 pub(crate) mod history;
 mod keyring;
 mod local;
