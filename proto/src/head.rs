@@ -22,6 +22,10 @@ pub const VECTOR_LIMIT: usize = 4096;
 /// inherits its predecessors' counters, so the count survives whichever program version writes the next head.
 pub const LOSSES: u64 = 0;
 
+/// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
+#[doc(hidden)]
+pub const GIVEN_UP: u64 = u64::MAX;
+
 /// Longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
 pub const ROOT_LIMIT: usize = 512;
 

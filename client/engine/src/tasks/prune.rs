@@ -221,7 +221,9 @@ async fn begin(
     if matches!(absent, Absent::Silent(_)) || !options.accepts(STATE) {
         return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
     }
-    Ok((waiting(observer, "the vault's other states", session.writer_without(&lost)).await?, true))
+    let mut writer = waiting(observer, "the vault's other states", session.writer_without(&lost)).await?;
+    writer.count_given_up();
+    Ok((writer, true))
 }
 
 /// Fails unless every loss was `accepted`.

@@ -199,6 +199,7 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     let mut writer = device.writer_within(PATIENCE).await.unwrap();
     writer.let_go(&plan.losses).await.unwrap();
     writer.prune(&plan, &Progress::default()).await.unwrap();
+    assert_eq!(device.read_heads().await.unwrap().heads[0].vector.get(potluck_proto::head::GIVEN_UP), 1);
     let state = device.state().await.unwrap();
     let checked = device.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
     assert!(checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");

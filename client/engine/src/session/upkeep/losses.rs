@@ -217,6 +217,7 @@ impl Writer {
         let mut changes = self.joined.give_up(&commits);
         changes.extend(self.joined.unblock());
         self.change_snapshots(changes).await?;
+        self.count_given_up();
         (self.dirty, self.moved) = (true, true);
         Ok(())
     }

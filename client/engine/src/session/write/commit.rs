@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use potluck_proto::head::{Causality, Head, LOSSES, SignedHead, VersionVector};
+use potluck_proto::head::{Causality, GIVEN_UP, Head, LOSSES, SignedHead, VersionVector};
 use potluck_proto::id::VaultId;
 use rand::{Rng, RngExt};
 use tokio::time::Instant;
@@ -94,6 +94,11 @@ impl Writer {
             self.joined.vector.set(LOSSES, accepted.saturating_add(1));
             self.dirty = true;
         }
+    }
+
+    /// Records in the next commit that lost data was given up. A copy may still have it, and so does not follow unasked.
+    pub(crate) fn count_given_up(&mut self) {
+        self.joined.vector.set(GIVEN_UP, self.joined.vector.get(GIVEN_UP).saturating_add(1));
     }
 
     /// Commits even if nothing changed, which makes this device known as a writer.
@@ -468,7 +473,7 @@ fn counter_after(kept: Option<Counter>, joined: &VersionVector, draw: impl FnMut
     match kept {
         Some(kept) => Counter { counter: kept.counter + 1, ..kept },
         None => {
-            let unused = |number: &u64| *number != LOSSES && joined.get(*number) == 0;
+            let unused = |number: &u64| ![LOSSES, GIVEN_UP].contains(number) && joined.get(*number) == 0;
             // A collision of 64 random bits is very unlikely, but free to rule out.
             let number = std::iter::repeat_with(draw).find(unused).unwrap_or_default();
             Counter { number, counter: 1, clean: true }
