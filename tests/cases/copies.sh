@@ -69,6 +69,9 @@ case_wrong_folders_and_words_are_refused() {
         --no-passphrase
     ends 2 potluck copy c --vault two
     says 'another vault'
+    ln -s c link
+    potluck copy link
+    same "$(grep -o updated_ms keys/default/copies.json | wc -l)" 1
     # An empty mount point is no disk.
     mv c drawer
     mkdir c
@@ -113,6 +116,7 @@ case_damage_costs_only_its_files_and_is_mended() {
     scratch "$(largest c)"
     ends 6 stranger check --read-data --from c
     says f/photo
+    never_says whole
     stranger restore --flat --target part --from c || true
     cmp f/a part/a
     [ ! -e part/photo ]
@@ -255,6 +259,8 @@ case_a_block_that_is_lost_everywhere_costs_only_its_files() {
     potluck backup -q f
     ends 6 potluck copy c
     says 'lacks 1 lost block'
+    potluck status >status.txt || true
+    grep 'copy .*lacks 1 lost block' status.txt
     brings f --from c
     stop 1
     stop 2
@@ -264,6 +270,7 @@ case_a_block_that_is_lost_everywhere_costs_only_its_files() {
 
 case_a_total_loss_does_not_empty_the_copy() {
     backed_up 3
+    potluck vault recover --sheet sheet.txt --home laptop --no-passphrase
     potluck copy c
     cp -r f before
     potluck vault scheme 1+0
@@ -273,10 +280,15 @@ case_a_total_loss_does_not_empty_the_copy() {
     ends 0 potluck restore --flat --target out --from c
     says 'only the folders are read'
     diff -r before out
-    eventually potluck prune --accept-loss state
+    eventually potluck prune --accept-loss state --home laptop
     silent potluck ls
-    ends 3 potluck copy c --forget
+    potluck put f/a later
+    ends 6 potluck copy c
+    says 'has given up lost data'
     brings before --from c
+    potluck copy c --accept-loss
+    potluck copy c
+    same "$(stranger cat later --from c)" 1
 }
 
 case_a_revoked_devices_backups_stay_in_the_copy() {
@@ -328,7 +340,8 @@ case_the_copy_gives_back_what_the_cluster_has_lost() {
     diff -r f out
 }
 
-case_the_copy_gives_back_a_state_that_the_cluster_has_forgotten() {
+# forgetful: the copy `c` has a second backup, which the only node has lost.
+forgetful() {
     backed_up
     stop 1
     cp -a node1 image
@@ -342,6 +355,47 @@ case_the_copy_gives_back_a_state_that_the_cluster_has_forgotten() {
     mv image node1
     start 1
     eventually sees 1 1
+}
+
+# recovers: a new computer gets `f` back, with the copy `c` and the club.
+recovers() {
+    mv f lost
+    mkdir new
+    export HOME=$here/new POTLUCK_HOME=$here/new/keys
+    trap 'potluck agent stop' EXIT
+    ends 0 potluck recover --yes --no-service --from c --sheet sheet.txt
+    diff -r lost f
+}
+
+case_a_recovery_gets_the_backup_that_the_cluster_has_forgotten() {
+    forgetful
+    # As on a disk that is read-only.
+    rm c/lock
+    mkdir c/lock
+    recovers
+    says 'had lost backups .* has them again'
+}
+
+case_a_recovery_says_if_the_cluster_refuses_the_copys_backup() {
+    forgetful
+    potluck vault accept-rollback --yes
+    potluck prune
+    echo 1 >f/a
+    recovers
+    says 'newer files may be only in the copy'
+}
+
+case_a_recovery_gets_past_a_state_whose_block_the_cluster_has_lost() {
+    backed_up 3
+    potluck vault scheme 1+0
+    lose eval 'potluck put f/a a; potluck copy c'
+    ends 5 potluck check
+    recovers
+    same "$(potluck cat a)" 1
+}
+
+case_the_copy_gives_back_a_state_that_the_cluster_has_forgotten() {
+    forgetful
     ends 0 potluck restore --flat --target first --from c
     says 'the cluster lacks a state'
     diff -r f first
@@ -374,6 +428,13 @@ case_recover_needs_no_club() {
     diff -r lost f
 }
 
+case_a_recovery_that_fails_keeps_no_copy() {
+    backed_up
+    potluck copy c
+    POTLUCK_HOME=$here/new ends 3 potluck recover --yes --no-service --from c --sheet missing.txt
+    ends 1 grep -r "$here/c" new
+}
+
 case_a_copy_is_mounted_without_a_set_up() {
     needs mounts
     backed_up
@@ -394,6 +455,8 @@ case_the_agent_updates_a_copy_when_its_disk_comes() {
     mv c drawer
     echo 2 >f/a
     potluck agent work
+    ends 8 potluck status
+    says 'copy .*lacks the last backup'
     potluck agent &
     mv drawer c
     eventually eval 'brings f --from c'

@@ -65,7 +65,7 @@ pub use self::setup::folders::Opener;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
 #[doc(hidden)]
-pub use self::upkeep::copies::{UpdateError, Updated};
+pub use self::upkeep::copies::{UpdateError, UpdateOptions, Updated};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
 pub use self::upkeep::lost_state::LostState;

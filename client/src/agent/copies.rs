@@ -9,13 +9,22 @@ use anyhow::Context;
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_proto::id::VaultId;
+use potluck_proto::os::canonical;
 use serde_json::{Value, json};
 
 use crate::human;
+use crate::session::home::expanded;
 use crate::session::{Copies, KeptCopy, VaultFolder};
 
 /// Enough for a disk to spin up.
 const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+
+/// A folder as it is remembered: without links, so that one copy has one name. Its last parts may be missing.
+pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
+    let path = std::path::absolute(expanded(path.into()))?;
+    let real = path.ancestors().find_map(|above| Some(canonical(above).ok()?.join(path.strip_prefix(above).ok()?)));
+    Ok(real.unwrap_or(path).components().collect())
+}
 
 /// Opens or begins a copy, and looks after it from now on. Where one was chosen before, an empty folder is no disk.
 pub(crate) fn choose((vault, id): (&VaultFolder, VaultId), path: &Path, now_ms: u64) -> anyhow::Result<CopyFolder> {
@@ -60,7 +69,7 @@ pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     all.into_keys().collect()
 }
 
-fn text(kept: &KeptCopy, now_ms: u64) -> String {
+fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
@@ -68,27 +77,33 @@ fn text(kept: &KeptCopy, now_ms: u64) -> String {
     let advice = match &kept.failure {
         Some(why) => format!(". The last try failed: {why}"),
         None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
+        None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
         None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < KeptCopy::OLD_MS) => {
             ". Damaged blocks had to be replaced: its disk may be failing".into()
         }
+        None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
         None => String::new(),
     };
     kept.updated_ms.map_or("not complete yet".into(), age) + &advice
 }
 
-/// A line for each.
-pub(crate) fn lines(vault: &VaultFolder, now_ms: u64) -> Vec<String> {
-    let line =
-        |(path, kept): (&PathBuf, _)| format!("{}: {}", human::path(path), human::name(text(kept, now_ms).as_bytes()));
+/// A line for each. The last backup may be one that the agent has not made.
+pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
+    let backup_ms = backup_ms.max(Journal::read(vault).succeeded_ms);
+    let line = |(path, kept): (&PathBuf, _)| {
+        format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms).as_bytes()))
+    };
     Copies::of(vault).all.iter().map(line).collect()
 }
 
 /// The same for `--json` and the page.
 pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
+    let backup_ms = Journal::read(vault).succeeded_ms;
     let object = |(path, kept): (&PathBuf, &KeptCopy)| {
         json!({
             "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
-            "text": text(kept, now_ms),
+            "lost": kept.lost,
+            "text": text(kept, backup_ms, now_ms),
         })
     };
     Copies::of(vault).all.iter().map(object).collect()

@@ -134,7 +134,10 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if let Some(serving) = status.vault.as_ref().and_then(Serving::of) {
         table.fact("gateway", serving.text());
     }
-    status.vault.iter().flat_map(|vault| copies::lines(vault, now_ms)).for_each(|line| table.fact("copy", line));
+    let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(now_ms));
+    for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, now_ms)) {
+        table.fact("copy", line);
+    }
     add_concerns(status, &mut table);
     if let Some(reports) = &status.reports {
         add_cluster(status, &mut table, reports);

@@ -27,7 +27,8 @@ impl Family {
 
     /// Brings it up to date.
     pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, Updated)> {
-        let update = async |session: &Session| Ok(session.update_copy(copy, false, &Progress::default()).await?);
+        let update =
+            async |session: &Session| Ok(session.update_copy(copy, Default::default(), &Progress::default()).await?);
         let (cost, updated) = self.measure(self.with(self.laptop.owner.clone(), update)).await?;
         ensure!(updated.verified > 0 && updated.mended == 0, "{updated:?}");
         Ok((cost, updated))

@@ -42,9 +42,14 @@ pub enum CopyError {
     Uncertain(String),
     #[error(
         "the copy has backups that the cluster has lost, and does not take back ({0}). The copy was not changed: \
-         'potluck vault move --from' puts them into a new vault"
+         'potluck vault move --from' puts them into a new vault. To go on without them, begin a copy in a new folder"
     )]
     Ahead(String),
+    #[error(
+        "the vault has given up lost data, which the copy may still have. So it was not changed. Get your files with \
+         'potluck restore --from {0} --words FILE'. Then 'potluck copy {0} --accept-loss' lets it follow again"
+    )]
+    GivenUp(String),
     #[error("the cluster lacks a state that they have")]
     Behind,
     #[error("the disk with {} does not answer. {KEPT}", human::path(.0))]
@@ -65,7 +70,7 @@ impl CopyError {
         match self {
             Self::Absent(_) | Self::NoState => ExitCode::Missing,
             Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
-            Self::Unknown(_) | Self::Ahead(_) | Self::Behind => ExitCode::Damaged,
+            Self::Unknown(_) | Self::Ahead(_) | Self::GivenUp(_) | Self::Behind => ExitCode::Damaged,
             Self::Busy(_) => ExitCode::Busy,
             Self::Full(_) | Self::Io(..) | Self::Hangs(_) => ExitCode::Fault,
             Self::Lacking(_) | Self::Uncertain(_) => ExitCode::Unavailable,

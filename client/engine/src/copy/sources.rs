@@ -118,19 +118,19 @@ impl Sources {
         }
         let saved = copy.last_state(u64::MAX)?.unwrap_or_default();
         let is_last = !copy.has_later(saved.time_ms)?;
-        self.add_node(saved.heads, &saved.table);
+        self.add_heads(saved.heads, &saved.table);
         self.copies.push(copy);
         Ok(is_last)
     }
 
-    /// Adds what a stopped node knew of the vault.
-    pub fn add_node(&mut self, mut heads: Vec<SignedHead>, table: &wire::Table) {
+    /// Adds what one folder says of the vault.
+    pub fn add_heads(&mut self, mut heads: Vec<SignedHead>, table: &wire::Table) {
         heads.retain(|head| head.vault() == self.vault);
         self.heads.push(heads);
         self.add_table(table);
     }
 
-    /// Adds one of its shards, with the places of the stripe's header and of the shard in a segment.
+    /// Adds a stopped node's shard, with the places of the stripe's header and of the shard in a segment.
     pub fn add_shard(&mut self, (stripe, index): (StripeId, u8), file: &Arc<Path>, header: Range<u64>, start: u64) {
         self.pieces.entry(stripe).or_default().push(Piece { file: file.clone(), header, start, index });
     }

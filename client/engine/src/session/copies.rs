@@ -2,7 +2,9 @@
 
 use futures_util::future::BoxFuture;
 
-use super::{Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, Updated, setup, upkeep};
+use super::{
+    Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, UpdateOptions, Updated, setup, upkeep,
+};
 use crate::copy::{CopyFolder, Sources};
 
 impl Session {
@@ -38,18 +40,31 @@ impl Session {
     /// The same, and how fresh the cluster's state is. It fails if that is unreadable or older than the folders' own.
     #[doc(hidden)]
     pub fn read_beside(&self, sources: Sources) -> BoxFuture<'_, Result<Freshness, UpdateError>> {
-        Box::pin(upkeep::copies::read_beside(self, sources))
+        Box::pin(upkeep::copies::reading::read_beside(self, sources))
     }
 
-    /// Brings a copy up to date, and gives the cluster back what that has lost. It reads a sample of the copy, unless
-    /// it `verifies_all`, and mends what is damaged. An interrupted update goes on where it was.
+    /// Brings a copy up to date, and gives the cluster back what that has lost. It reads a sample of the copy, and
+    /// mends what is damaged. An interrupted update goes on where it was.
     #[doc(hidden)]
     pub fn update_copy<'a>(
         &'a self,
         copy: &'a CopyFolder,
-        verifies_all: bool,
+        options: UpdateOptions,
         progress: &'a Progress,
     ) -> BoxFuture<'a, Result<Updated, UpdateError>> {
-        Box::pin(upkeep::copies::update(self, copy, verifies_all, progress))
+        Box::pin(upkeep::copies::update(self, copy, options, progress))
+    }
+
+    /// Reads from those of the copies that this computer looks after that are there, and returns them.
+    #[doc(hidden)]
+    pub fn read_from_chosen(&self) -> BoxFuture<'_, Vec<CopyFolder>> {
+        Box::pin(upkeep::copies::reading::read_from_chosen(self))
+    }
+
+    /// Gives the cluster back what that has lost of a copy's last state, unless the cluster has a newer one. It does not
+    /// write to the copy. Returns whether the state itself had to go back.
+    #[doc(hidden)]
+    pub fn take_back<'a>(&'a self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, UpdateError>> {
+        Box::pin(upkeep::copies::giving_back::take_back(self, copy))
     }
 }

@@ -310,6 +310,7 @@ impl Session {
 
     /// Completes a new device's setup from the heads that it found.
     async fn found(self, heads: Heads) -> Result<(Session, Recovered), SessionError> {
+        self.read_from_chosen().await;
         let adopted = async {
             let state = self.readable(&heads).await?;
             self.adopt_scheme(&heads.heads, &state).await.map(|()| state)

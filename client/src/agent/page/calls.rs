@@ -146,8 +146,8 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
 }
 
 fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Result<Value> {
-    let folder: PathBuf = expanded(folder.into()).components().collect();
-    ensure!(folder.is_absolute(), "type the whole path of the folder");
+    ensure!(expanded(folder.into()).is_absolute(), "type the whole path of the folder");
+    let folder = copies::real_path(folder)?;
     if keeps {
         ensure!(
             settings(vault)?.enabled,

@@ -10,9 +10,9 @@ use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;
 
 use super::Context;
+use crate::agent::copies;
 use crate::cli::failure::{Missing, NoKey};
 use crate::human;
-use crate::session::home::expanded;
 use crate::session::{Freshness, Opener, Session, VaultFolder};
 use crate::tasks::waiting;
 
@@ -26,7 +26,7 @@ mod nodes {
     pub(super) fn add(sources: &mut Sources, path: &Path, vault: VaultId) -> Vec<PathBuf> {
         let mut found = |shard, file: &_, header, start| sources.add_shard(shard, file, header, start);
         let known = potluck_node::store::stopped::read(path, vault, &mut found);
-        sources.add_node(known.heads, &known.table);
+        sources.add_heads(known.heads, &known.table);
         known.unread
     }
 }
@@ -53,11 +53,6 @@ pub(in crate::cli) struct Folders {
     nodes: Vec<PathBuf>,
 }
 
-/// A folder as it is remembered: absolute, and without a last slash.
-pub(crate) fn absolute(path: &Path) -> std::io::Result<PathBuf> {
-    Ok(std::path::absolute(expanded(path.into()))?.components().collect())
-}
-
 /// A copy right below this folder, as at the top of a disk.
 pub(in crate::cli) fn copy_below(folder: &Path) -> Option<PathBuf> {
     let entries = std::fs::read_dir(folder).ok()?.flatten().take(NEIGHBOURS);
@@ -68,7 +63,7 @@ impl Folders {
     pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
         let (mut copies, mut nodes) = (Vec::new(), Vec::new());
         for path in &context.options.sources {
-            let path = absolute(path)?;
+            let path = copies::real_path(path)?;
             match CopyFolder::open(&path) {
                 Err(CopyError::Absent(_)) if nodes::is_node(&path) => nodes.push(path),
                 Err(CopyError::Absent(_)) => {
@@ -146,7 +141,9 @@ impl Folders {
                 Some(why) => why.to_string(),
                 None => match session.read_beside(self.sources(context, vault).await?).await {
                     Ok(Freshness::PossiblyStale(_)) => {
-                        context.screen.note("few nodes answer. With --words FILE, only the folders are read");
+                        context
+                            .screen
+                            .note("few nodes answer, so this may be slow. To do without them, add --words FILE");
                         return Ok(session);
                     }
                     Ok(_) => return Ok(session),
@@ -158,15 +155,4 @@ impl Folders {
         }
         Ok(Session::from_folders(env, self.sources(context, vault).await?, Opener::Device(&folder, passphrase)).await?)
     }
-}
-
-/// Lets a session read from those of its vault's chosen copies that are there.
-pub(in crate::cli) fn use_chosen(session: &Session) {
-    let mut sources = Sources::new(session.vault_id());
-    for path in crate::session::Copies::of(session.folder()).all.keys() {
-        if let Err(error) = CopyFolder::open(path).and_then(|copy| sources.add_copy(copy)) {
-            tracing::debug!(%error, "the nodes stand in for a copy");
-        }
-    }
-    session.read_from(sources);
 }

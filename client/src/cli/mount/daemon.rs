@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::start::{self, Opened};
 use crate::cli::context::Context;
-use crate::cli::context::from::{Folders, absolute};
+use crate::cli::context::from::Folders;
 use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
@@ -86,7 +86,8 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
     let has_words = needs_words(&context)?;
     let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = Context { home: Home::at(home?), ..context };
-    context.options.sources = context.options.sources.iter().map(|it| absolute(it)).collect::<io::Result<_>>()?;
+    context.options.sources =
+        context.options.sources.iter().map(|it| crate::agent::copies::real_path(it)).collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));

@@ -69,7 +69,7 @@ async fn restore(
     let _turn = (!is_agents).then(|| AgentFolder::of(home).turn(vault)).transpose().map_err(busy)?;
     let Some(mut recovery) = Recovery::read(vault)? else { return Ok(ExitCode::Success) };
     let session = Session::open(&Context::new(options, screen)?.environment, unattended(vault)?, None).await?;
-    crate::cli::context::from::use_chosen(&session);
+    session.read_from_chosen().await;
     let console = Console::new(screen, Job::Restore { dry_run: false }, recovery.plan.total);
     let carried = recovery.carry_on(&session, (home, vault), &console).await;
     drop(console);

@@ -66,6 +66,7 @@ pub(crate) struct Recover {
 }
 
 pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
+    let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
         let (folders, question) = (
             Folders::of(context)?,
@@ -85,6 +86,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         for copy in &folders.copies {
             Copies::choose(&host(context).chosen_vault()?, copy.path(), (context.environment.clock)())?;
         }
+        copies = folders.copies;
     }
     let mut context = context.at(args.at);
     context.options.sources.clear();
@@ -104,8 +106,14 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
     let wishes = Wishes { asks: !args.yes, no_service: args.no_service, secrets, loss, ..Wishes::default() };
     let guide = Terminal { context, yes: args.yes, words, sheet: None, locks: false, no_passphrase: false };
-    let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await?;
-    arrive(context, &arrived, true).await
+    let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await;
+    for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
+        Copies::forget(&vault, copy.path())?;
+        if arrived.is_ok() {
+            context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
+        }
+    }
+    arrive(context, &arrived?, true).await
 }
 
 async fn without_club(context: &Context<'_>, folders: &Folders, args: &Recover) -> anyhow::Result<ExitCode> {

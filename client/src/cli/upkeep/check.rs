@@ -93,10 +93,12 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         screen.object(&object)?;
     } else {
         screen.remark(format!(
-            "{} entries in {}, {} of them whole{} ({})",
+            "{} entries in {}, {} of them {}{} ({})",
             checked.entries,
             human::count(checked.stripes, "block"),
             checked.whole,
+            // Unlike nodes, folders prove nothing until they are read.
+            if session.has_only_folders() { "there" } else { "whole" },
             if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
             human::span(begun.elapsed()),
         ))?;

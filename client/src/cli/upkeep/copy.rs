@@ -8,13 +8,13 @@ use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use serde_json::json;
 
+use crate::agent::copies;
 use crate::cli::context::Context;
-use crate::cli::context::from::{absolute, copy_below};
+use crate::cli::context::from::copy_below;
 use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
-use crate::cli::terminal::screen::Screen;
-use crate::session::{Copies, Progress, Session, Updated, VaultFolder};
+use crate::session::{Copies, Progress, Session, UpdateOptions, Updated};
 use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
@@ -27,15 +27,18 @@ pub(crate) struct Copy {
     /// Read the whole copy back, and not only a sample. Without a club, use 'potluck check --from DIR --read-data'
     #[arg(long)]
     verify: bool,
+    /// Follow the vault after 'potluck prune --accept-loss'. What that gave up leaves the copy after the vault's delay
+    #[arg(long)]
+    accept_loss: bool,
     /// Stop looking after this copy. Its files stay
-    #[arg(long, conflicts_with = "verify")]
+    #[arg(long, conflicts_with_all = ["verify", "accept_loss"])]
     forget: bool,
     #[command(flatten)]
     pub(crate) options: Options,
 }
 
 pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<ExitCode> {
-    let (screen, path) = (context.screen, absolute(&args.folder)?);
+    let (screen, path) = (context.screen, copies::real_path(&args.folder)?);
     let name = human::path(&path);
     if args.forget {
         let was_chosen = Copies::forget(&context.folder()?, &path)?;
@@ -55,11 +58,13 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         context.options.sources.push(path.clone());
     }
     let (context, session, begun) = (&context, context.open().await?, Instant::now());
-    let copy = crate::agent::copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
+    let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
     if potluck_proto::os::is_same_disk(&path, session.folder().path()) && !session.has_only_folders() {
         screen.note(format!("{name} is on the disk of this computer's keys, and would be lost with it"));
     }
-    let updated = update(context, &session, &path, Ok(copy), args.verify).await;
+    let mut options = UpdateOptions::default();
+    (options.verifies_all, options.accepts_loss) = (args.verify, args.accept_loss);
+    let updated = update(context, &session, &path, Ok(copy), options).await;
     session.close().await;
     let updated = updated?;
     if screen.json {
@@ -105,15 +110,19 @@ pub(crate) async fn update(
     session: &Session,
     path: &Path,
     copy: anyhow::Result<CopyFolder>,
-    verifies_all: bool,
+    options: UpdateOptions,
 ) -> anyhow::Result<Updated> {
     let (screen, progress, begun_ms) = (context.screen, Arc::new(Progress::default()), (context.environment.clock)());
     let mut meter = Meter::bytes(screen, "copying", 0);
     meter.follow(&progress, session);
-    let updated = async { anyhow::Ok(session.update_copy(&copy?, verifies_all, &progress).await?) }.await;
+    let updated = async { anyhow::Ok(session.update_copy(&copy?, options, &progress).await?) }.await;
     drop(meter);
     let (vault, now_ms) = (session.folder(), (context.environment.clock)());
-    Copies::note(vault, path, updated.as_ref().map(|_| begun_ms).map_err(|why| (failure::text(why), now_ms)))?;
+    Copies::note(
+        vault,
+        path,
+        updated.as_ref().map(|it| (begun_ms, it.lost)).map_err(|why| (failure::text(why), now_ms)),
+    )?;
     let updated = updated?;
     if updated.lost > 0 {
         let (blocks, name) = (human::count(updated.lost, "lost block"), human::path(path));
@@ -131,30 +140,17 @@ pub(crate) async fn update(
     Ok(updated)
 }
 
-/// Before a loss is accepted: the copies may have what is given up, so they must not follow the vault unasked.
-pub(super) fn spare_copies(screen: &Screen, vault: &VaultFolder) -> std::io::Result<()> {
-    for path in Copies::of(vault).all.into_keys() {
-        Copies::forget(vault, &path)?;
-        let name = human::path(&path);
-        screen.warn(format!(
-            "the copy in {name} may have what is given up here, so it is not updated any more. Get your files with \
-             'potluck restore --from {name} --words FILE'. Afterwards 'potluck copy {name}' lets it follow again"
-        ));
-    }
-    Ok(())
-}
-
 /// `agent copy`: updates the chosen copies that are due and there.
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, clock) = (context.folder()?, &context.environment.clock);
     let download = crate::agent::selection::Selection::read(&vault).ok().and_then(|it| it.download_limit());
     let speed = crate::session::Speed { download, ..context.environment.speed };
     let environment = crate::session::Environment { speed, ..context.environment.clone() };
-    for path in crate::agent::copies::due(&vault, clock()) {
+    for path in copies::due(&vault, clock()) {
         match Session::open(&environment, crate::agent::unattended(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
-                let updated = update(context, &session, &path, copy, false).await;
+                let updated = update(context, &session, &path, copy, UpdateOptions::default()).await;
                 updated.err().iter().for_each(|why| context.screen.warn(failure::text(why)));
                 session.close().await;
             }

@@ -107,9 +107,6 @@ pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<
 /// Prunes the vault, also as the last step of another command.
 pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &PruneOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    if options.accept_loss.iter().any(|what| what != COMMITS) {
-        super::copy::spare_copies(screen, session.folder())?;
-    }
     let prune = task::Prune::plan(session, options, screen).await?;
     tell_losses(screen, &prune.planned().losses);
     let prune = match prune.accept().await {

@@ -76,6 +76,7 @@ async fn take_over<G: Guide>(
     if wishes.loss.computer.as_deref() != Some("none") && !vault.nightly_profile().exists() {
         durable::replace(&begun(vault), b"").map_err(unwritten(&begun(vault)))?;
     }
+    let lacks_backups = take_back(host, session, &mut state).await?;
     doubts(&state).into_iter().for_each(|doubt| host.listener.tell(Notice::Doubt(doubt)));
     let computers = list(host, session, &state).await?;
     let ((mut lost, loss), mut is_trusted) = (choose(asker, &computers, &wishes.loss, vault)?, true);
@@ -105,9 +106,32 @@ async fn take_over<G: Guide>(
     found.folders = Some(inheritance.take(host, vault, takes_commands)?);
     if !loss.is_stolen {
         let revoked = waiting(host.observer, "the machines to shut the lost computer out", revoke(session, &lost));
-        host.listener.tell(Notice::ShutOut { name: lost.host(), names: Box::pin(revoked).await });
+        // The nodes would never take a revoked device's backups from the copy.
+        let names = if lacks_backups { Err(MachineError::UnreadBackup) } else { Box::pin(revoked).await };
+        host.listener.tell(Notice::ShutOut { name: lost.host(), names });
     }
     Ok(())
+}
+
+/// Gives the club the backups that only a copy has. Returns whether it may still lack some.
+async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
+    let mut lacks_backups = false;
+    for copy in session.read_from_chosen().await {
+        let name = human::path(copy.path());
+        let text = match waiting(host.observer, "the club to compare with the copy", session.take_back(&copy)).await {
+            Ok(false) => continue,
+            Ok(true) => {
+                *state = session.state().await?;
+                format!("the club had lost backups that the copy in {name} has, and has them again")
+            }
+            Err(why) => {
+                lacks_backups = true;
+                format!("newer files may be only in the copy: see 'potluck restore --from {name} --words FILE' ({why})")
+            }
+        };
+        host.listener.tell(Notice::Doubt(text));
+    }
+    Ok(lacks_backups)
 }
 
 fn is_working(host: Host<'_>, vault: &VaultFolder) -> bool {

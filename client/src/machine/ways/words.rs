@@ -100,6 +100,7 @@ async fn find(
         vault.check_words(secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
         session.unlock(secret.clone())?;
+        session.read_from_chosen().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
             // A thief's last head must not keep the owner out.
             Err(why) => session.past().await.last_readable().await.ok_or(why)?,

@@ -27,6 +27,8 @@ pub struct KeptCopy {
     pub failure: Option<String>,
     /// When damaged files were last found in it.
     pub damaged_ms: Option<u64>,
+    /// The blocks that its last state lacks, because nobody had them any more.
+    pub lost: u64,
 }
 
 impl KeptCopy {
@@ -93,10 +95,12 @@ impl Copies {
         Self::change(vault, |all| all.get_mut(path).into_iter().for_each(|kept| kept.damaged_ms = Some(now_ms)))
     }
 
-    /// Notes when an update began, or why it has failed and when.
-    pub fn note(vault: &VaultFolder, path: &Path, ended: Result<u64, (String, u64)>) -> io::Result<()> {
+    /// Notes when an update began and how many blocks were lost, or why it has failed and when.
+    pub fn note(vault: &VaultFolder, path: &Path, ended: Result<(u64, u64), (String, u64)>) -> io::Result<()> {
         Self::change(vault, |all| match (all.get_mut(path), ended) {
-            (Some(kept), Ok(begun_ms)) => (kept.updated_ms, kept.failure) = (Some(begun_ms), None),
+            (Some(kept), Ok((begun_ms, lost))) => {
+                (kept.updated_ms, kept.lost, kept.failure) = (Some(begun_ms), lost, None)
+            }
             (Some(kept), Err((why, now_ms))) => (kept.tried_ms, kept.failure) = (now_ms, Some(why)),
             (None, _) => {}
         })

@@ -1,23 +1,24 @@
-//! Brings a copy up to date, mends it from the cluster, and gives the cluster back what that has lost.
+//! Brings a copy up to date, and mends it from the cluster.
 //!
 //! The state is written last, and a stripe is deleted only after all states that need it. So each state that a copy
 //! has can be restored, wherever an update has ended.
+
+pub(in crate::session) mod giving_back;
+pub(in crate::session) mod reading;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::codec::Codec;
-use potluck_proto::head::{HeadSet, Offered, SignedHead};
+use potluck_proto::head::{GIVEN_UP, SignedHead};
 use potluck_proto::id::StripeId;
-use potluck_proto::stripe::SignedHeader;
 use rand::seq::IteratorRandom;
 use serde::Serialize;
 
 use crate::copy::{CopyError, CopyFolder, Saved, Sources, of_vault};
 use crate::exit::ExitCode;
+use crate::human;
 use crate::session::history::state::Heads;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{Whose, all_trees};
@@ -40,9 +41,6 @@ const LEAST_DELAY: Duration = Duration::from_secs(7 * 86_400);
 const STRIPE_DEADLINE: Duration = Duration::from_secs(300);
 const PASS_DEADLINE: Duration = Duration::from_secs(4 * 3600);
 
-/// The nodes are asked about all stripes if there are no more than this, or if they miss any.
-const FEW: usize = 1024;
-
 /// Why the work on a copy has failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants only wrap")]
@@ -62,6 +60,16 @@ impl UpdateError {
             Self::Session(error) => error.exit(),
         }
     }
+}
+
+/// What an update does besides the usual.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct UpdateOptions {
+    /// It reads all blocks back, and not only a sample.
+    pub verifies_all: bool,
+    /// It follows a vault that has given up lost data.
+    pub accepts_loss: bool,
 }
 
 /// What an update has done. The numbers count stripes.
@@ -110,7 +118,7 @@ struct Update<'a> {
 pub(in crate::session) async fn update(
     session: &Session,
     copy: &CopyFolder,
-    verifies_all: bool,
+    UpdateOptions { verifies_all, accepts_loss }: UpdateOptions,
     progress: &Progress,
 ) -> Result<Updated, UpdateError> {
     let (update, vault, mut done) = (Update { session, copy, progress }, session.vault_id(), Updated::default());
@@ -130,12 +138,15 @@ pub(in crate::session) async fn update(
     let Target { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
         Err(why @ UpdateError::Session(_)) if has_nodes => {
             // The copy cannot follow, but it can still mend what is older.
-            let sweep = session.read_heads().await?.heads.iter().map(|head| head.sweep).max().unwrap_or(0);
+            let sweep = newest_sweep(&session.read_heads().await?.heads);
             present.retain(|stripe| !last.is_leftover(stripe));
             return update.give_back(present, (&[], sweep), &mut done).await.and(Err(why));
         }
         target => target?,
     };
+    if !accepts_loss && !last.heads.is_empty() && given_up(&heads) > given_up(&last.heads) {
+        return Err(CopyError::GivenUp(human::path(copy.path())).into());
+    }
     done.blocks = stripes.len() as u64;
     // This comes first, as it may make the room for the rest.
     if lost_heads.is_empty() && has_nodes {
@@ -147,8 +158,7 @@ pub(in crate::session) async fn update(
     let kept = &present & &stripes;
     let damaged = update.damaged(&kept, verifies_all, &footprint, &mut done).await?;
     if has_nodes {
-        let sweep = heads.iter().map(|head| head.sweep).max().unwrap_or(0);
-        update.give_back(&kept - &damaged, (&lost_heads, sweep), &mut done).await?;
+        update.give_back(&kept - &damaged, (&lost_heads, newest_sweep(&heads)), &mut done).await?;
     }
     let lost = update.fetch(&(&stripes - &kept) | &damaged, &footprint, &mut done).await?;
     (done.lost, done.mended) = (lost.len() as u64, damaged.difference(&lost).count() as u64);
@@ -170,25 +180,12 @@ pub(in crate::session) async fn update(
     Ok(done)
 }
 
-/// The maximal heads of the cluster and a copy, and those of them that only the copy has.
-fn join(session: &Session, of_cluster: &[SignedHead], of_copy: &[SignedHead]) -> (HeadSet, Vec<SignedHead>) {
-    let (mut all, own) = (HeadSet::default(), (session.vault_id(), session.cluster_id()));
-    of_cluster.iter().for_each(|head| _ = all.offer(head.clone()));
-    let is_new = |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == Offered::New;
-    let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
-    lost.retain(|head| all.contains(&head.id()));
-    (all, lost)
+fn newest_sweep(heads: &[SignedHead]) -> u64 {
+    heads.iter().map(|head| head.sweep).max().unwrap_or(0)
 }
 
-/// Reads from these folders too. Fails if they are better read without the cluster.
-pub(in crate::session) async fn read_beside(session: &Session, sources: Sources) -> Result<Freshness, UpdateError> {
-    let theirs = sources.heads(&session.cluster().members().table());
-    session.cluster().read_from(sources);
-    let read = session.read_heads().await?;
-    if !join(session, &read.heads, &theirs).1.is_empty() {
-        return Err(CopyError::Behind.into());
-    }
-    Ok(session.state_and_origin(&read).await?.0.freshness)
+fn given_up(heads: &[SignedHead]) -> u64 {
+    heads.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(GIVEN_UP)).max().unwrap_or(0)
 }
 
 impl Update<'_> {
@@ -209,11 +206,7 @@ impl Update<'_> {
         if let Some(stale) = &read.stale {
             return Err(CopyError::Uncertain(stale.to_string()).into());
         }
-        let (all, lost_heads) = join(session, &read.heads, &last.heads);
-        // The nodes take no head of a revoked device, and a state without it would give its backups up.
-        if lost_heads.iter().any(|head| session.cluster().members().table().revoked(&head.device)) {
-            return Err(CopyError::Ahead("the device that made them has been revoked".into()).into());
-        }
+        let (all, lost_heads) = self.with_heads_of(&read.heads, last)?;
         session.inner.keyring.reach(&lost_heads);
         let seen = session.inner.folder.seen().map_err(SessionError::from)?;
         let heads = Heads { heads: all.iter().cloned().collect(), rollback: None, ..read };
@@ -328,46 +321,4 @@ impl Update<'_> {
         })
         .await
     }
-
-    /// Puts those of the copy's stripes again that are lost whatever the absent nodes have, and then the lost heads.
-    async fn give_back(
-        &self,
-        kept: BTreeSet<StripeId>,
-        (heads, sweep): (&[SignedHead], u64),
-        done: &mut Updated,
-    ) -> Result<(), UpdateError> {
-        let cluster = self.session.cluster();
-        if heads.is_empty() && kept.len() > FEW && !cluster.misses_data(self.session.vault_id()).await {
-            return Ok(());
-        }
-        let missing = cluster.missing_among_present(&Vec::from_iter(kept)).await;
-        let away = missing.silent.len();
-        for (stripe, lacking) in missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > away)) {
-            let code = move |copy: &CopyFolder| {
-                Ok(copy.load(&stripe).filter(|it| lacking.is_some() || it.0.scheme.k() > away).and_then(coded))
-            };
-            let Some((header, shards)) = self.on_disk(STRIPE_DEADLINE, code).await? else { continue };
-            Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
-            match cluster.put_stripe(&header, shards, sweep).await {
-                Ok(_) => done.given_back += 1,
-                Err(why) => (done.not_taken, done.refusal) = (done.not_taken + 1, Some(why.to_string())),
-            }
-        }
-        for head in heads {
-            if let Some(why) = &done.refusal {
-                return Err(CopyError::Ahead(why.clone()).into());
-            }
-            cluster.write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
-        }
-        Ok(())
-    }
-}
-
-/// Adds the parity to a stripe's data shards.
-fn coded((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
-    let (scheme, len) = (header.scheme, header.shard_len as usize);
-    let mut parity = vec![0; scheme.m() * len];
-    Codec::new(scheme).encode(&data, &mut parity).ok()?;
-    let shards = |bytes: Bytes| (0..bytes.len() / len).map(move |index| bytes.slice(index * len..(index + 1) * len));
-    Some((header, shards(data).chain(shards(parity.into())).collect()))
 }

@@ -1,0 +1,40 @@
+//! Lets a session that has its cluster read from copies first.
+
+use std::time::Duration;
+
+use super::UpdateError;
+use super::giving_back::join;
+use crate::copy::{CopyError, CopyFolder, Sources};
+use crate::session::{Copies, Freshness, Session};
+
+/// How long a copy may take to show that it is there. That is enough for a disk to spin up.
+const LOOK_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Reads from these folders too. Fails if they are better read without the cluster.
+pub(in crate::session) async fn read_beside(session: &Session, sources: Sources) -> Result<Freshness, UpdateError> {
+    let theirs = sources.heads(&session.cluster().members().table());
+    session.cluster().read_from(sources);
+    let read = session.read_heads().await?;
+    if !join(session, &read.heads, &theirs).1.is_empty() {
+        return Err(CopyError::Behind.into());
+    }
+    Ok(session.state_and_origin(&read).await?.0.freshness)
+}
+
+pub(in crate::session) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {
+    let (vault, mut copies) = (session.vault_id(), Vec::new());
+    for path in Copies::of(session.folder()).all.into_keys() {
+        let open = move || {
+            let (copy, mut sources) = (CopyFolder::open(&path)?, Sources::new(vault));
+            sources.add_copy(copy.clone()).map(|_| (copy, sources))
+        };
+        match tokio::time::timeout(LOOK_DEADLINE, session.inner.executor.apart(1).run(open)).await {
+            Ok(Ok(Ok((copy, sources)))) => {
+                session.cluster().read_from(sources);
+                copies.push(copy);
+            }
+            other => tracing::debug!(why = ?other.map(|it| it.map(Result::err)), "the nodes stand in for a copy"),
+        }
+    }
+    copies
+}
