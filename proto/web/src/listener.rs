@@ -182,6 +182,21 @@ impl AsyncWrite for Connection {
         self.patiently(polled, cx)
     }
 
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.answered.store(true, Ordering::Relaxed);
+        let polled = self.stream.poll(cx, |stream, cx| stream.poll_write_vectored(cx, slices));
+        self.patiently(polled, cx)
+    }
+
+    /// Otherwise hyper copies each body into a buffer of its own.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_flush(cx));
         if polled.is_ready() { polled } else { self.patiently(polled, cx) }
