@@ -18,9 +18,13 @@ const POTLUCK: u16 = 4853;
 const MINIO: u16 = 9000;
 const SEAWEED: u16 = 8333;
 
-/// Each case, with its goal as a multiple of MinIO's speed.
-const CASES: [(&str, f64); 4] =
-    [("put a large file", 1.3), ("get it", 1.0), ("put small files", 3.0), ("get them", 1.5)];
+/// Each case, with its goals as multiples of MinIO's speed and of SeaweedFS's.
+const CASES: [(&str, f64, Option<f64>); 4] = [
+    ("put a large file", 1.3, None),
+    ("get it", 1.0, Some(1.0)),
+    ("put small files", 3.0, None),
+    ("get them", 1.5, None),
+];
 
 struct Bench {
     cluster: Processes,
@@ -131,12 +135,12 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let mut gateway = client.start(["serve", "s3", "restic"])?;
     let (own, minio, seaweed) = (bench.measure(POTLUCK)?, bench.minio(scheme)?, bench.seaweed()?);
     let mut figures = Vec::new();
-    for (row, (case, goal)) in CASES.into_iter().enumerate() {
+    for (row, (case, of_minio, of_seaweed)) in CASES.into_iter().enumerate() {
         let speed = |times: &[f64]| [large, small][row / 2] as f64 / 1e6 / times[row];
-        for (peer, times, goal) in [("MinIO", &minio, Some(Goal::AtLeast(goal))), ("SeaweedFS", &seaweed, None)] {
+        for (peer, times, goal) in [("MinIO", &minio, Some(of_minio)), ("SeaweedFS", &seaweed, of_seaweed)] {
             figures.push(Figure {
                 floor: Some(speed(times)),
-                goal,
+                goal: goal.map(Goal::AtLeast),
                 ..plain(&format!("{case}, beside {peer}"), speed(&own), "MB/s")
             });
         }
