@@ -61,8 +61,8 @@ impl Session {
         Box::pin(upkeep::copies::reading::read_from_chosen(self))
     }
 
-    /// Gives the cluster back what that has lost of a copy's last state, unless the cluster has a newer one. It does not
-    /// write to the copy. Returns whether the state itself had to go back.
+    /// Gives the cluster back what that has lost of a copy's last state, unless the cluster has a newer one. It does
+    /// not write to the copy. Returns whether the state itself had to go back.
     #[doc(hidden)]
     pub fn take_back<'a>(&'a self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, UpdateError>> {
         Box::pin(upkeep::copies::giving_back::take_back(self, copy))

@@ -98,7 +98,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             human::count(checked.stripes, "block"),
             checked.whole,
             // Unlike nodes, folders prove nothing until they are read.
-            if session.has_only_folders() { "there" } else { "whole" },
+            if session.has_only_folders() { "present" } else { "whole" },
             if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
             human::span(begun.elapsed()),
         ))?;

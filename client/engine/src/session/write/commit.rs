@@ -96,7 +96,7 @@ impl Writer {
         }
     }
 
-    /// Records in the next commit that lost data was given up. A copy may still have it, and so does not follow unasked.
+    /// Records in the next commit that lost data was given up. A copy may still have it, and must not follow unasked.
     pub(crate) fn count_given_up(&mut self) {
         self.joined.vector.set(GIVEN_UP, self.joined.vector.get(GIVEN_UP).saturating_add(1));
     }
