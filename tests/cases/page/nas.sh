@@ -8,8 +8,10 @@ trap 'end_all; for name in node agent; do crun kill $name KILL 2>/dev/null || tr
 
 # up, down: what `docker compose` does under these names. The folder $nas is the machine's disk.
 up() {
-    local name
-    for name in node agent; do on nas "$cases/page/container.py" $name "$nas" >"$name.log" 2>&1 & done
+    on nas "$cases/page/container.py" node "$nas" >node.log 2>&1 &
+    # The agent depends on it, and they share a volume that only one of them can make.
+    eventually compgen -G "$nas/volumes/node/*.kept"
+    on nas "$cases/page/container.py" agent "$nas" >agent.log 2>&1 &
     eventually grep https: agent.log
 }
 is_down() { same "$(crun list --quiet)" ""; }
@@ -45,7 +47,7 @@ case_a_nas_joins_is_recreated_and_is_replaced() {
     eventually snapshots 1
     eventually eval "at ann potluck node status | grep '3 up of 3'"
     silent find first/volumes/node ! -user 4701
-    ends 1 crun exec node test -e /keys -o -e /folders
+    crun exec node test ! -e /keys -a ! -e /folders
     # The node's container cannot make the agent write elsewhere.
     crun exec --user 4701:4701 node ln -s /keys/planted /data/node/pause
     inside resume
