@@ -1,6 +1,7 @@
 //! Searches the present files, their history and all snapshots for names.
 //!
 //! In a series of snapshots of the same paths, only the first is read whole. The others are read as differences.
+//! All goes through the catalog, so a search downloads only what this machine has never seen.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -62,16 +63,27 @@ struct Row {
     states: Vec<State>,
     /// The snapshot of each state. Empty for the present files.
     ids: Arc<[String]>,
+    /// Files that were searched already. The first state is read as a difference to them.
+    searched: State,
 }
 
-fn rows_of(state: &State, listed: &[ListedSnapshot]) -> Vec<Row> {
+fn series_of(one: &ListedSnapshot) -> (&String, &[Bytes]) {
+    (&one.snapshot.host, &one.snapshot.paths)
+}
+
+/// The rows of the `listed` snapshots. They need not find again what the `searched` ones have.
+fn rows_of(state: &State, listed: &[ListedSnapshot], searched: &[ListedSnapshot]) -> Vec<Row> {
     let mut series: BTreeMap<_, (Vec<State>, Vec<String>)> = BTreeMap::new();
     for one in listed {
-        let (states, ids) = series.entry((&one.snapshot.host, &one.snapshot.paths)).or_default();
+        let (states, ids) = series.entry(series_of(one)).or_default();
         states.push(state.at(&one.snapshot));
         ids.push(one.id.clone());
     }
-    series.into_values().map(|(states, ids)| Row { states, ids: ids.into() }).collect()
+    let rows = series.into_iter().map(|(series, (states, ids))| {
+        let like = searched.iter().rfind(|one| series_of(one) == series);
+        Row { states, ids: ids.into(), searched: state.at(like.map_or(&Snapshot::default(), |one| &one.snapshot)) }
+    });
+    rows.collect()
 }
 
 /// The matches by path and time, and the parts that could not be read. The present files count only without a filter.
@@ -83,21 +95,22 @@ pub async fn find(
     observer: &dyn Observer,
 ) -> Result<(Vec<Match>, Unlisted), TaskError> {
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
-    let (mut rows, past) = (rows_of(state, &listed), session.past().await);
+    let (state, past) = (&state.with_catalog(), session.past().await.with_catalog());
+    let mut rows = rows_of(state, &listed, &[]);
     if filter.is_any() {
         let mut states = past.versions().await;
         states.push(state.clone());
-        rows.push(Row { states, ids: Arc::default() });
+        rows.push(Row { states, ids: Arc::default(), searched: state.at(&Snapshot::default()) });
     }
-    let nothing = state.at(&Snapshot::default());
     if patterns.are_ambiguous() {
-        search_all(session, &nothing, &rows, patterns).await?;
+        search_all(session, &rows, patterns).await?;
         patterns.resolve();
     }
-    let (mut found, unlisted) = search_all(session, &nothing, &rows, patterns).await?;
+    let (mut found, unlisted) = search_all(session, &rows, patterns).await?;
     // Nobody has lost what cannot be read of a forgotten snapshot.
-    let forgotten = rows_of(state, &filter.among(&past.forgotten(state).await?).unwrap_or_default());
-    let (mut more, _) = search_all(session, &nothing, &forgotten, patterns).await?;
+    let forgotten = filter.among(&past.forgotten(state).await?).unwrap_or_default();
+    let forgotten = rows_of(state, &forgotten, if unlisted.why.is_none() { &listed } else { &[] });
+    let (mut more, _) = search_all(session, &forgotten, patterns).await?;
     let version = |one: &Match| (one.key.clone(), one.entry.size, one.entry.mtime_ns);
     let known = HashSet::<_>::from_iter(found.iter().filter(|_| !more.is_empty()).map(version));
     more.retain(|one| !known.contains(&version(one)));
@@ -109,20 +122,19 @@ pub async fn find(
 /// The matches in all rows, and the parts that could not be read.
 async fn search_all(
     session: &Session,
-    nothing: &State,
     rows: &[Row],
     patterns: &Patterns,
 ) -> Result<(Vec<Match>, Unlisted), SessionError> {
     let (mut found, mut unlisted) = (Vec::new(), Unlisted::default());
     for row in rows {
         let (before, mut gaps) = (found.len(), Unlisted::default());
-        search(session, nothing, (row, 0..row.states.len()), patterns, &mut found, &mut gaps).await?;
+        search(session, (row, 0..row.states.len()), patterns, &mut found, &mut gaps).await?;
         if gaps.why.is_some() {
             // A gap in one state hides its neighbours' entries there, so read each state separately.
             found.truncate(before);
             // The history is left out then: its states overlap too much, and nobody has lost what only they had.
             for number in if row.ids.is_empty() { row.states.len() - 1 } else { 0 }..row.states.len() {
-                search(session, nothing, (row, number..number + 1), patterns, &mut found, &mut unlisted).await?;
+                search(session, (row, number..number + 1), patterns, &mut found, &mut unlisted).await?;
             }
         }
     }
@@ -132,7 +144,6 @@ async fn search_all(
 /// Adds the matches in a part of one row of states.
 async fn search(
     session: &Session,
-    nothing: &State,
     (row, part): (&Row, Range<usize>),
     patterns: &Patterns,
     found: &mut Vec<Match>,
@@ -147,7 +158,7 @@ async fn search(
             found.push(Match { key, entry, at_ms, forgotten: false, row: row.ids.clone(), states });
         }
     };
-    let mut before = session.reader(nothing);
+    let mut before = session.reader(&row.searched);
     for (number, state) in part.clone().zip(&row.states[part.clone()]) {
         let reader = session.reader(state);
         let mut differences = before.differences(&reader);

@@ -6,6 +6,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::DeviceId;
 
+use crate::session::read::fetch::Source;
 use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 
 /// States that are loaded at once.
@@ -40,6 +41,7 @@ impl Moment {
 pub struct Past {
     session: Session,
     moments: Vec<Moment>,
+    source: Source,
 }
 
 pub(in crate::session) async fn past(session: &Session) -> Past {
@@ -50,10 +52,15 @@ pub(in crate::session) async fn past(session: &Session) -> Past {
         next_ms = time_ms.saturating_add(1);
         Moment { time_ms, is_swept: head.sweep < ripe, head }
     });
-    Past { session: session.clone(), moments: moments.collect() }
+    Past { session: session.clone(), moments: moments.collect(), source: Source::Cluster }
 }
 
 impl Past {
+    /// The same history for a search, which need not fetch each state again.
+    pub(crate) fn with_catalog(self) -> Self {
+        Self { source: Source::Catalog, ..self }
+    }
+
     /// The commits that are kept, oldest first.
     #[must_use]
     pub fn moments(&self) -> &[Moment] {
@@ -95,7 +102,9 @@ impl Past {
     async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
         self.session.inner.keyring.follow()?;
         self.session.inner.keyring.reach(&heads);
-        let state = self.session.recalled(heads).await?;
+        // Only the nodes know whether a swept state is still in their trash.
+        let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_swept);
+        let state = self.session.recalled(heads, if is_swept { Source::Cluster } else { self.source.clone() }).await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, ..state })
     }

@@ -12,7 +12,7 @@ use potluck_proto::sync::Mutex;
 use super::merging::{Joined, Unheard};
 use crate::cluster::{HeadsRead, Stale};
 use crate::session::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
-use crate::session::read::fetch::Fetcher;
+use crate::session::read::fetch::{Fetcher, Source};
 use crate::session::{Session, SessionError};
 use crate::vault::keys::VaultKeys;
 use crate::vault::merge::Conflict;
@@ -70,9 +70,16 @@ pub struct State {
     pub(in crate::session) unheard: Vec<Unheard>,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.
     pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
+    /// Where its readers get tree nodes.
+    pub(in crate::session) source: Source,
 }
 
 impl State {
+    /// The same state for a search. All that is read of it or its snapshots goes through the catalog.
+    pub(crate) fn with_catalog(&self) -> Self {
+        Self { source: Source::Catalog, ..self.clone() }
+    }
+
     /// Whether it lacks acknowledged commits that cannot be read. [`State::freshness`] then says why.
     #[must_use]
     pub fn lacks_commits(&self) -> bool {
@@ -97,10 +104,11 @@ impl Heads {
     }
 }
 
-/// A store for in-memory merges. It reads committed objects from the cluster and keeps new ones in memory.
+/// A store for in-memory merges. It reads committed objects from its source and keeps new ones in memory.
 pub(in crate::session) struct Scratch {
     keys: VaultKeys,
     fetcher: Arc<Fetcher>,
+    source: Source,
     overlay: HashMap<Digest, Bytes>,
     /// The stripes that it has read from.
     stripes: Mutex<BTreeSet<StripeId>>,
@@ -136,7 +144,10 @@ impl NodeStore for Scratch {
             return Ok(plain.clone());
         }
         let pointer = pointer.sealed()?;
-        self.fetcher.object(&pointer).await.inspect(|_| _ = self.stripes.lock().insert(pointer.stripe))
+        self.fetcher
+            .object_from(&self.source, &pointer)
+            .await
+            .inspect(|_| _ = self.stripes.lock().insert(pointer.stripe))
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
@@ -238,16 +249,20 @@ impl Session {
 
     /// Merges these heads in memory, with the guests' former heads.
     pub(in crate::session) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
-        Box::pin(async { Ok(self.state_and_origin(heads).await?.0) })
+        Box::pin(async { Ok(self.state_and_origin(heads, Source::Cluster).await?.0) })
     }
 
     pub(in crate::session) fn scratch(&self) -> Scratch {
-        let (overlay, stripes) = Default::default();
-        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), overlay, stripes }
+        let (source, overlay, stripes) = Default::default();
+        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), source, overlay, stripes }
     }
 
-    pub(in crate::session) async fn state_and_origin(&self, heads: &Heads) -> Result<(State, Origin), SessionError> {
-        let mut scratch = self.scratch();
+    pub(in crate::session) async fn state_and_origin(
+        &self,
+        heads: &Heads,
+        source: Source,
+    ) -> Result<(State, Origin), SessionError> {
+        let mut scratch = Scratch { source, ..self.scratch() };
         let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
@@ -279,6 +294,7 @@ impl Session {
             unread: joined.unread.is_some(),
             unheard: joined.unheard,
             overlay: Arc::new(scratch.overlay),
+            source: scratch.source,
         };
         Ok((state, origin))
     }

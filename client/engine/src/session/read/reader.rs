@@ -29,7 +29,7 @@ pub struct Reader {
 
 pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
     let (shared, root, overlay) = (session.inner.readers.clone(), state.root.clone(), state.overlay.clone());
-    Reader { shared, root, overlay, source: Source::Cluster }
+    Reader { shared, root, overlay, source: state.source.clone() }
 }
 
 impl Session {

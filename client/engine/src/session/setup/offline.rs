@@ -13,6 +13,7 @@ use potluck_proto::head::SignedHead;
 
 use crate::cluster::Stale;
 use crate::session::history::state::Heads;
+use crate::session::read::fetch::Source;
 use crate::session::{Freshness, Session, SessionError, State};
 
 /// The reason why a recalled state may be stale.
@@ -32,11 +33,11 @@ pub(in crate::session) async fn last_state(session: &Session) -> Option<State> {
         let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
         heads.push(Some(head).filter(|head| head.vault() == session.vault_id())?);
     }
-    session.recalled(heads).await.ok().filter(|state| state.heads > 0)
+    session.recalled(heads, Source::Cluster).await.ok().filter(|state| state.heads > 0)
 }
 
 pub(in crate::session) async fn blank_state(session: &Session) -> Result<State, SessionError> {
-    session.recalled(Vec::new()).await
+    session.recalled(Vec::new(), Source::Cluster).await
 }
 
 impl Session {
@@ -65,10 +66,15 @@ impl Session {
     }
 
     /// The state of these heads alone.
-    pub(in crate::session) async fn recalled(&self, heads: Vec<SignedHead>) -> Result<State, SessionError> {
+    pub(in crate::session) async fn recalled(
+        &self,
+        heads: Vec<SignedHead>,
+        source: Source,
+    ) -> Result<State, SessionError> {
         // No replica was asked, and none is to be.
         let stale = Some(Stale::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
-        let state = self.state_of(&Heads { heads, stale, behind: false, rollback: None, salvages: false }).await?;
+        let heads = Heads { heads, stale, behind: false, rollback: None, salvages: false };
+        let (state, _) = Box::pin(self.state_and_origin(&heads, source)).await?;
         Ok(State { freshness: Freshness::PossiblyStale(RECALLED.into()), ..state })
     }
 }

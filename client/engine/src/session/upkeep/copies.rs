@@ -20,6 +20,7 @@ use crate::copy::{CopyError, CopyFolder, Saved, Sources, of_vault};
 use crate::exit::ExitCode;
 use crate::human;
 use crate::session::history::state::Heads;
+use crate::session::read::fetch::Source;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{Whose, all_trees};
 use crate::session::{Freshness, OwnClock, Progress, Session, SessionError};
@@ -213,7 +214,7 @@ impl Update<'_> {
         if let Some(rollback) = read.rollback.filter(|_| heads.lack(&seen)) {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }.into());
         }
-        let (state, origin) = session.state_and_origin(&heads).await?;
+        let (state, origin) = session.state_and_origin(&heads, Source::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::Uncertain(why.clone()).into());
         }

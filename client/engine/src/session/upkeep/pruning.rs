@@ -227,8 +227,12 @@ impl Session {
         while let Some(commit) = commits.pop_front() {
             let tree = commit.snapshots.as_ref().map(|root| root.id);
             if trees.insert(tree)
-                && let Ok(then) =
-                    self.snapshots_beside(&State { snapshots: commit.snapshots, ..state.clone() }, &known).await
+                && let Ok(then) = self
+                    .snapshots_beside(
+                        &State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() },
+                        &known,
+                    )
+                    .await
             {
                 forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
             }

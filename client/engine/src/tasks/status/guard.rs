@@ -53,7 +53,7 @@ impl Guarded {
     /// Looks for signs of a thief, for so long. It keeps all that it has found by then.
     pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
         let (over, past) = (Instant::now() + patience, OnceCell::new());
-        let past = || past.get_or_init(|| session.past());
+        let past = || past.get_or_init(async || session.past().await.with_catalog());
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let misled = async {
             if self.delay_seconds > 0 {

@@ -1,8 +1,10 @@
 //! Reads tree nodes and chunk lists through the catalog, and fills it in batches.
 //!
-//! The catalog can hide that the cluster has lost an object. So only a job that asks the nodes itself reads through
-//! it, and tells it which stripes to *doubt*. Their objects come from the cluster again, or fail as they would have.
+//! The catalog can hide that the cluster has lost an object. That does no harm to a search. Any other job that reads
+//! through it asks the nodes itself, and tells it which stripes to *doubt*. Their objects come from the cluster again,
+//! or fail as they would have.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -33,6 +35,16 @@ pub(in crate::session) enum Source {
     Catalog,
     /// The same, but each object in this portion comes from the cluster once more. The journal notes that.
     Again(Arc<(Portion, Arc<Journal>)>),
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cluster => "Cluster",
+            Self::Catalog => "Catalog",
+            Self::Again(_) => "Again",
+        })
+    }
 }
 
 impl Source {

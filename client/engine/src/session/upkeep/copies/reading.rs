@@ -18,7 +18,7 @@ pub(in crate::session) async fn read_beside(session: &Session, sources: Sources)
     if !join(session, &read.heads, &theirs).1.is_empty() {
         return Err(CopyError::Behind.into());
     }
-    Ok(session.state_and_origin(&read).await?.0.freshness)
+    Ok(session.state_of(&read).await?.freshness)
 }
 
 pub(in crate::session) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {
