@@ -4,10 +4,10 @@
 # A real program: it commits twenty times a second, and ends at the first error. It would not wait for a lock.
 writes() { while echo "$2"; do sleep 0.05; done | sqlite3 -bail "$1"; }
 
-# backs_up_slowly FILE: the first read of that file takes a second, so that its writer gets a turn on a busy machine.
+# backs_up_slowly FILE [FLAG...]: the first read of that file takes a second, so its writer gets a turn even under load.
 backs_up_slowly() {
     strace -f -qq -o /dev/null -P "$here/$1" -e trace=read,pread64 -e inject=read,pread64:delay_exit=1000000:when=1 \
-        potluck backup f
+        potluck backup f "${@:2}"
 }
 
 ADD='insert into photo select hex(randomblob(8)), randomblob(3000) from generate_series(1, 5);'
@@ -96,6 +96,31 @@ case_a_growing_log_is_no_gap_and_a_restless_file_keeps_its_quiet_version() {
     kill $!
     wait $! || true
     ends 0 potluck backup f
+}
+
+case_the_quiet_version_stays_after_its_file_is_deleted() {
+    needs strace
+    vault
+    local day minute quiet
+    day=$(date -d '20 days ago' +%F)
+    potluck backup f --time "$day 09:00"
+    head -c 12M /dev/urandom | tee image >f/image
+    quiet=$(potluck backup f --time "$day 10:00" --json | grep -oP '"(id|snapshot)":"\K\w+')
+    while head -c 8 /dev/urandom | dd of=f/image conv=notrunc status=none; do sleep 0.02; done &
+    eventually sh -c '! cmp -s image f/image'
+    ends 3 backs_up_slowly f/image --time "$day 11:00"
+    kill $!
+    wait $! || true
+    mv f/image torn
+    for minute in $(seq 10 16); do potluck backup f --time "$day 12:$minute"; done
+    printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml
+    echo 'thin = true' >keys/default/agent.toml
+    potluck agent work
+    ends 0 potluck agent log
+    says 'Thinned out 2'
+    ends 0 potluck snapshots
+    says "${quiet:0:8}"
+    potluck dump "$quiet" "$here/f/image" | cmp - image
 }
 
 case_the_profile_for_btrfs_stores_one_moment_under_the_real_paths() {

@@ -1,6 +1,6 @@
 //! What follows a backup when nobody looks: a look for losses, a sample, thinning and a prune.
 //!
-//! It forgets only snapshots like those that this run has made, and never gives up a loss.
+//! It forgets only snapshots like those that its runs have made, and never gives up a loss.
 
 mod losses;
 mod thinning;
@@ -90,6 +90,8 @@ pub struct Chores {
     pub(crate) shrunk: Vec<Shrunk>,
     /// The time of the last backup that was searched for one.
     compared_ms: u64,
+    /// The series that are thinned, each by the id of its last snapshot.
+    series: Vec<String>,
     /// Since when room is short while vanished files take some, and when the member heard of that.
     pub(crate) crowded_ms: Option<u64>,
     warned_ms: Option<u64>,
@@ -378,7 +380,9 @@ impl Housekeeping<'_> {
         let all = session.snapshots(&state).await?;
         let needs_room = is_crowded && chores.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.begun_ms);
         let promised = chores.shrunk.iter().map(|it| it.before_ms).collect();
-        let thinned = Thinning { session, state: &state, keep, promised, needs_room }.plan(&all, self.made).await?;
+        chores.series = thinning::series(&all, self.made, &chores.series);
+        let thinning = Thinning { session, state: &state.with_catalog(), keep, promised, needs_room };
+        let thinned = thinning.plan(&all, &chores.series, self.made).await?;
         let is_at_stake = is_crowded && (thinned.has_vanished_files || chores.crowded_ms.is_some());
         chores.crowded_ms = is_at_stake.then(|| chores.crowded_ms.unwrap_or(self.begun_ms));
         chores.warned_ms.take_if(|_| !is_at_stake);

@@ -35,7 +35,8 @@ async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, Sess
 }
 
 /// Whether the newer tree lacks a file of the older one, or has less than half of its chunks left. A small file has
-/// one chunk, so any change replaces it.
+/// one chunk, so any change replaces it. So does any change of a photo, film or document: malware that is in a hurry
+/// scrambles only a part of each.
 pub(super) async fn has_vanished(
     session: &Session,
     (older, newer): (&Reader, &Reader),
@@ -46,6 +47,7 @@ pub(super) async fn has_vanished(
         (Some(old), _) if old.kind == Kind::Dir => Ok(false),
         (Some(_), None) => Ok(true),
         (Some(old), Some(new)) if session.same_content(old, new) => Ok(false),
+        _ if is_precious(path::name(&difference.key)) => Ok(true),
         (Some(old), Some(new)) => {
             let (old, new) = (chunks(older, old).await?, chunks(newer, new).await?);
             Ok(2 * old.intersection(&new).count() <= old.len())

@@ -1,9 +1,9 @@
 //! Decides which old snapshots go.
 //!
 //! The calendar's rule proposes them. One stays all the same while it has the last version of a file that vanished less
-//! than 90 days ago, or the last quiet version of a file that is still in doubt.
+//! than 90 days ago, or the last quiet version of a file whose last version is in doubt.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
@@ -15,6 +15,7 @@ use crate::tasks::TaskError;
 use crate::tasks::forget::{GroupBy, sorted_out};
 use crate::tasks::retention::Policy;
 use crate::vault::attributes::Attributes;
+use crate::vault::gaps::GapKind;
 use crate::vault::snapshot::PRESENT_FILES;
 
 /// How long a vanished file stays. The further day is for a clock that is a little wrong.
@@ -25,11 +26,23 @@ pub(super) const VANISHED_MS: u64 = 91 * DAY_MS;
 const YOUNG_MS: u64 = 2 * DAY_MS;
 const GENTLY: usize = 5;
 
+/// Most series that are remembered besides the present ones.
+const FORMER_SERIES: usize = 32;
+
 /// Snapshots of one kind are a series.
 fn kind(
     ListedSnapshot { by, snapshot, .. }: &ListedSnapshot,
 ) -> (Option<DeviceId>, Option<DeviceId>, &[Bytes], &[String]) {
     (*by, snapshot.device, &snapshot.paths, &snapshot.tags)
+}
+
+/// The id of the last snapshot of each series that the agent has `made`, in this run or an `earlier` one. A series ends
+/// when the list of folders changes, and its vanished files must still go after their 90 days.
+pub(super) fn series(all: &[ListedSnapshot], made: &[String], earlier: &[String]) -> Vec<String> {
+    let mut kinds = BTreeSet::new();
+    let listed = made.iter().chain(earlier).filter_map(|id| all.iter().find(|kept| kept.id == *id));
+    let each = listed.filter(|kept| kinds.insert(kind(kept)));
+    each.take(made.len() + FORMER_SERIES).map(|kept| kept.id.clone()).collect()
 }
 
 pub(super) struct Thinning<'a> {
@@ -51,12 +64,21 @@ pub(super) struct Thinned {
 }
 
 impl Thinning<'_> {
-    /// Only snapshots like those that this run has `made` go, and those of the present files.
-    pub(super) async fn plan(&self, all: &[ListedSnapshot], made: &[String]) -> Result<Thinned, TaskError> {
+    /// Only snapshots of these [`series`] go, and those of the present files. This run has `made` some of them.
+    pub(super) async fn plan(
+        &self,
+        all: &[ListedSnapshot],
+        series: &[String],
+        made: &[String],
+    ) -> Result<Thinned, TaskError> {
         let (now_ms, present) = (self.session.now_ms(), [Bytes::from(PRESENT_FILES)]);
-        let mut kinds = BTreeSet::from_iter(all.iter().filter(|kept| made.contains(&kept.id)).map(kind));
-        kinds.insert((None, Some(self.session.device()), &present, &[]));
-        let own = Vec::from_iter(all.iter().filter(|kept| kept.snapshot.complete && kinds.contains(&kind(kept))));
+        // Later backups of a former list of folders are a person's own.
+        let end_ms = |last: &ListedSnapshot| if made.contains(&last.id) { u64::MAX } else { last.snapshot.time_ms };
+        let lasts = all.iter().filter(|kept| series.contains(&kept.id));
+        let mut ends = BTreeMap::from_iter(lasts.map(|last| (kind(last), end_ms(last))));
+        ends.insert((None, Some(self.session.device()), &present, &[]), u64::MAX);
+        let is_own = |kept| ends.get(&kind(kept)).is_some_and(|end_ms| kept.snapshot.time_ms <= *end_ms);
+        let own = Vec::from_iter(all.iter().filter(|kept| kept.snapshot.complete && is_own(kept)));
         let Keep { days, weeks, months, years } = self.keep;
         let [keep_daily, keep_weekly, keep_monthly, keep_yearly] =
             [days, weeks, months, years].map(|count| Some(count.into()));
@@ -66,17 +88,16 @@ impl Thinning<'_> {
         let proposed = BTreeSet::from_iter(sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| &kept.key));
         let (choices, mut thinned) = (Choices::of(self.session.folder()), Thinned::default());
         for (at, kept) in own.iter().enumerate().filter(|(_, kept)| proposed.contains(&kept.key)) {
-            let mut later = own[at + 1..].iter().filter(|it| kind(it) == kind(kept) && !it.snapshot.is_ahead(now_ms));
-            let Some(next) = later.next().filter(|_| thinned.gone.len() < own.len() / GENTLY) else { continue };
+            let follows = |it: &&ListedSnapshot| kind(it) == kind(kept) && !it.snapshot.is_ahead(now_ms);
+            let later = Vec::from_iter(own[at + 1..].iter().copied().filter(follows));
+            let Some(next) = later.first().filter(|_| thinned.gone.len() < own.len() / GENTLY) else { continue };
             if now_ms.saturating_sub(kept.snapshot.time_ms) <= YOUNG_MS
                 || self.promised.contains(&kept.snapshot.time_ms)
-                || self.has_last_quiet_version(kept, next, later.next_back().unwrap_or(next)).await?
+                || self.has_last_quiet_version(kept, next, &later).await?
             {
                 continue;
             }
-            if now_ms.saturating_sub(next.snapshot.made_ms(now_ms)) < VANISHED_MS
-                && self.has_last_version(kept, next, &choices).await?
-            {
+            if self.is_recent(next) && self.has_last_version(kept, next, &choices).await? {
                 thinned.has_vanished_files = true;
                 if !self.needs_room {
                     continue;
@@ -88,7 +109,13 @@ impl Thinning<'_> {
     }
 
     fn reader(&self, kept: &ListedSnapshot) -> Reader {
-        self.session.reader(&self.state.at(&kept.snapshot)).with_catalog()
+        self.session.reader(&self.state.at(&kept.snapshot))
+    }
+
+    /// Whether the files that this snapshot is the first to lack must still be kept.
+    fn is_recent(&self, kept: &ListedSnapshot) -> bool {
+        let now_ms = self.session.now_ms();
+        now_ms.saturating_sub(kept.snapshot.made_ms(now_ms)) < VANISHED_MS
     }
 
     async fn has_last_version(
@@ -112,19 +139,33 @@ impl Thinning<'_> {
         &self,
         kept: &ListedSnapshot,
         next: &ListedSnapshot,
-        newest: &ListedSnapshot,
+        later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
-        if self.session.recorded_gaps(self.state, &next.snapshot).await?.is_none() {
+        let gaps = self.session.recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
+        // A version in doubt may also stand in for a file that was not read.
+        if gaps.all().iter().all(|gap| gap.kind != GapKind::Changed && gap.stand_ins == 0) {
             return Ok(false);
         }
-        let (older, newer, newest) = (self.reader(kept), self.reader(next), self.reader(newest));
+        let (older, newer) = (self.reader(kept), self.reader(next));
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
             if let (Some(old), Some(new)) = (&difference.left, &difference.right)
                 && (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true))
-                && newest.get(&difference.key).await?.is_some_and(|last| Attributes::doubt(&last).is_some())
+                && self.ends_in_doubt(&difference.key, later).await?
             {
                 return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a file's last version in a series is in doubt, and is still there or has vanished recently.
+    async fn ends_in_doubt(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<bool, SessionError> {
+        for kept in series.iter().rev() {
+            match self.reader(kept).get(key).await? {
+                Some(last) => return Ok(Attributes::doubt(&last).is_some()),
+                None if self.is_recent(kept) => {}
+                None => break,
             }
         }
         Ok(false)
