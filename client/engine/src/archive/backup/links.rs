@@ -1,6 +1,7 @@
 //! Finds the links that lead out of the folders of a backup. A backup stores only the link, not what lies behind it.
 //!
-//! The links of programs are no gap: those in hidden folders, and those that lead into the system's own folders.
+//! The links of programs are no gap: those that lead into the system's own folders, and hidden ones. But a hidden link
+//! to a folder on another disk is a gap, because people move their mail there.
 
 use std::collections::HashSet;
 use std::fs;
@@ -13,7 +14,9 @@ use potluck_proto::os::canonical;
 use crate::archive::local::is_empty_folder;
 use crate::archive::patterns::Patterns;
 use crate::archive::walk::key_of;
-use crate::os::{NameBytes, mount_table};
+use crate::os::metadata::stat;
+use crate::os::{FileIdentity, NameBytes, mount_table, names};
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
 const SYSTEM: &str = "/bin /boot /dev /etc /gnu /lib /lib32 /lib64 /nix /opt /proc /run /sbin /snap /sys /usr /var/cache \
                       /var/lib /var/log /var/run /Applications /Library /System /private/etc";
@@ -21,14 +24,20 @@ const SYSTEM: &str = "/bin /boot /dev /etc /gnu /lib /lib32 /lib64 /nix /opt /pr
 /// A link that leads nowhere, or to an empty folder, is a gap only if it leads to where disks are mounted.
 const DISKS: [&str; 4] = ["/media", "/mnt", "/run/media", "/Volumes"];
 
+/// A hidden link is no gap if a name on its way contains one of these: a cache, or the drives of Wine.
+const OF_PROGRAMS: [&str; 2] = ["cache", "dosdevices"];
+
+/// Nor is one that leads to these folders.
+const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/private/tmp", "/private/var/folders"];
+
 /// How long a target may take to answer. It may be on a dead network share.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 pub(super) struct Links<'a> {
     excluded: &'a Patterns,
     roots: HashSet<&'a Path>,
-    /// A target has not answered, so no further one is asked.
-    is_stuck: bool,
+    /// A target has not answered, so no further one is asked: for visible links, and for hidden ones.
+    is_stuck: [bool; 2],
 }
 
 fn is_on_a_disk(path: &Path) -> bool {
@@ -68,10 +77,17 @@ fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
     (has_data && !is_in_vault).then_some(target)
 }
 
+/// Whether a hidden link's target is a folder that a person has moved to another disk.
+fn is_moved_folder(link: &Path, target: &Path) -> bool {
+    let disk = |folder: &Path| stat(folder).ok().filter(|it| it.is_dir()).map(|it| it.dev());
+    let is_temporary = TEMPORARY.iter().any(|folder| target.starts_with(folder) && !link.starts_with(folder));
+    !is_temporary && disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other))
+}
+
 impl<'a> Links<'a> {
     /// `roots` are the named paths of a backup.
     pub(super) fn new(roots: HashSet<&'a Path>, excluded: &'a Patterns) -> Self {
-        Self { excluded, roots, is_stuck: false }
+        Self { excluded, roots, is_stuck: [false; 2] }
     }
 
     fn root_of<'p>(&self, path: &'p Path) -> Option<&'p Path> {
@@ -80,20 +96,30 @@ impl<'a> Links<'a> {
 
     /// The target of a link, if the member would miss it. The link is read at `place`.
     ///
-    /// A link that `was_gap` stays one while its target is absent.
-    pub(super) fn target_outside(&mut self, link: &Path, place: &Path, was_gap: bool) -> Option<PathBuf> {
+    /// A link that is among the `earlier` gaps stays one while its target is absent.
+    pub(super) fn target_outside(&mut self, link: &Path, place: &Path, earlier: &Gaps) -> Option<PathBuf> {
         let inside = link.strip_prefix(self.root_of(link)?).ok()?;
         let is_hidden = inside.iter().any(|name| name.as_bytes().starts_with(b"."));
+        if is_hidden && OF_PROGRAMS.iter().any(|word| inside.to_string_lossy().to_lowercase().contains(word)) {
+            return None;
+        }
         let is_outside =
             |own: &Self, it: &Path| own.root_of(it).is_none() && !link.starts_with(it) && !is_of_system(it, link);
-        let written = written_target(link, place).filter(|target| !is_hidden && is_outside(self, target))?;
+        let written = written_target(link, place).filter(|target| is_outside(self, target))?;
+        let path = String::from_utf8_lossy(&names::stored(link)).into_owned();
+        // A folder that stands for many gaps says nothing about the hidden links in it.
+        let is_named = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
+        let was_gap = earlier.all().iter().any(|gap| gap.kind == GapKind::Link && is_named(gap));
         let ((sender, answer), asked) = (mpsc::channel(), (link.to_owned(), written.clone()));
-        if !self.is_stuck {
-            drop(std::thread::Builder::new().spawn(move || sender.send(real_target(&asked.0, asked.1))));
+        let is_stuck = &mut self.is_stuck[usize::from(is_hidden)];
+        if !*is_stuck {
+            let target =
+                move || real_target(&asked.0, asked.1).filter(|it| !is_hidden || is_moved_folder(&asked.0, it));
+            drop(std::thread::Builder::new().spawn(move || sender.send(target())));
         }
-        let Ok(target) = answer.recv_timeout(if self.is_stuck { Duration::ZERO } else { DEADLINE }) else {
-            self.is_stuck = true;
-            return Some(written);
+        let Ok(target) = answer.recv_timeout(if *is_stuck { Duration::ZERO } else { DEADLINE }) else {
+            *is_stuck = true;
+            return (!is_hidden || was_gap).then_some(written);
         };
         target.or(was_gap.then_some(written)).filter(|target| is_outside(self, target))
     }
@@ -105,7 +131,7 @@ impl<'a> Links<'a> {
             return;
         }
         if metadata.is_symlink() {
-            found.extend(self.target_outside(path, path, false).map(|target| (path.into(), target)));
+            found.extend(self.target_outside(path, path, &Gaps::default()).map(|target| (path.into(), target)));
         }
         let entries = (metadata.is_dir() && levels > 0).then(|| fs::read_dir(path)).into_iter().flatten().flatten();
         for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_file())) {

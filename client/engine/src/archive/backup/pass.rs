@@ -40,7 +40,7 @@ use crate::session::{
 };
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
-use crate::vault::gaps::{GapKind, Gaps, is_within};
+use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::path::check_key;
 use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
@@ -382,13 +382,10 @@ impl<'a> Pass<'a> {
             self.gone(Vec::from_iter(old.map(|_| key)));
             return Ok(None);
         }
-        if found.metadata.is_symlink() {
-            let path = String::from_utf8_lossy(&names::stored(&found.path)).into_owned();
-            let was_gap =
-                self.earlier_gaps.all().iter().any(|gap| gap.kind == GapKind::Link && is_within(&path, &gap.path));
-            if self.links.target_outside(&found.path, found.place(), was_gap).is_some() {
-                self.gap(GapKind::Link, &found.path, 0, false);
-            }
+        if found.metadata.is_symlink()
+            && self.links.target_outside(&found.path, found.place(), &self.earlier_gaps).is_some()
+        {
+            self.gap(GapKind::Link, &found.path, 0, false);
         }
         Ok(Some(old))
     }
