@@ -15,6 +15,9 @@ use crate::session::{Journal, Reader, Session, SessionError, Weight, Writer};
 /// A backup with fewer new bytes than this, and than a sixteenth of its room, is spared a second walk.
 const UNCHECKED: u64 = 8 << 20;
 
+/// A walk over many files takes minutes, so the limit is at least so many bytes for each file of the last backup.
+const UNCHECKED_PER_FILE: u64 = 1 << 10;
+
 /// Only a file that adds at most so many bytes may use the vault's reserve for small files.
 const SMALL: u64 = 1 << 20;
 
@@ -98,7 +101,9 @@ impl Pass<'_> {
     pub(super) async fn fits(&mut self, found: &Found, writer: &Writer, parent: &Reader) -> Result<bool, SessionError> {
         let size = allocated_len(&found.metadata);
         if let Room::Unchecked { by_quota, on_cluster, reserve } = self.room {
-            if self.opened.saturating_add(size) <= UNCHECKED.min(by_quota / 16) {
+            let files = parent.root.as_ref().map_or(0, |root| root.count);
+            let unchecked = UNCHECKED.max(files.saturating_mul(UNCHECKED_PER_FILE).min(on_cluster / 16));
+            if self.opened.saturating_add(size) <= unchecked.min(by_quota / 16) {
                 self.opened += size;
                 return Ok(true);
             }
