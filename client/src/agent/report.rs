@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::folder::AgentFolder;
 use crate::human;
 use crate::session::{Choices, VaultFolder};
+use crate::vault::gaps::Gaps;
 
 /// The part that only the running agent knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -163,11 +164,16 @@ impl Report {
             "1 for each cause of a notice",
             told.causes().map(|(cause, _)| (label("cause", cause.words().0), 1)),
         );
-        let totals = Choices::of(vault).apply(&journal.gaps).totals();
-        let each = || totals.iter().map(|(kind, total)| (label("kind", kind.name()), *total));
-        gauges.add("gap_paths", "Paths in the open gaps of the last backup", each().map(|(kind, it)| (kind, it.0)));
-        gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, it)| (kind, it.1)));
+        add_gaps(&mut gauges, &Choices::of(vault).apply(&journal.gaps));
         gauges.one("undelivered_notices", "Notices that wait for their channel", told.outbox.len() as u64);
         gauges.into_text()
     }
+}
+
+/// Adds the series of the open gaps.
+pub(crate) fn add_gaps(gauges: &mut Gauges, gaps: &Gaps) {
+    let totals = gaps.totals();
+    let each = || totals.iter().map(|(kind, total)| (label("kind", kind.name()), *total));
+    gauges.add("gap_paths", "Paths in the open gaps of the last backup", each().map(|(kind, it)| (kind, it.0)));
+    gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, it)| (kind, it.1)));
 }

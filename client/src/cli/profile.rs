@@ -196,12 +196,12 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
     }
     // Every job that `schedule` and `join` print retries.
     let is_scheduled = !args.retry.0.is_zero() || nightly_vault(&path).is_some();
-    let keep_results = |done: &[Done], errors: &[(StepId, String)]| {
+    let keep_results = |done: &[Done], Results { errors, gaps, .. }: &Results| {
         record::keep(&path, &profile.steps, News::Met { done, is_scheduled, errors }, options, screen);
         let stem = path.file_stem().unwrap_or_default().to_string_lossy();
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if let Some(metrics) = &profile.metrics
-            && let Err(error) = metrics::write(metrics, profile.name.as_deref().unwrap_or(&stem), done, now_s)
+            && let Err(error) = metrics::write(metrics, profile.name.as_deref().unwrap_or(&stem), done, gaps, now_s)
         {
             screen.warn(format!("cannot write {}: {error}", metrics.display()));
         }
@@ -211,17 +211,21 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
         let ended = hook(before, ExitCode::Success)?;
         if !ended.success() {
             let step = StepId { kind: StepKind::Before, number: 1 };
-            keep_results(&[Done { step, ending: Ending::of_error(ExitCode::Fault), took: begun.elapsed() }], &[]);
+            keep_results(&[Done { step, ending: Ending::of_error(ExitCode::Fault), took: begun.elapsed() }], &results);
             anyhow::bail!("the command before the run failed ({ended}): nothing was done");
         }
     }
     let mut routine = Routine::new(args.retry.0);
     for step in leftovers::steps(&profile.steps, options, screen).await.iter().chain(&profile.steps) {
-        let Err(halt) = run_step(step, &mut routine, &mut results, options, screen).await else { continue };
-        if halt == Halt::BackupFailed {
-            screen.warn("a backup failed, so the other steps are skipped: no snapshot is forgotten or pruned");
+        match run_step(step, &mut routine, &mut results, options, screen).await {
+            Ok(()) => {}
+            Err(Halt::LackedRoom) => screen.warn("some files had no room, so no snapshot is forgotten"),
+            Err(Halt::BackupFailed) => {
+                screen.warn("a backup failed, so the other steps are skipped: no snapshot is forgotten or pruned");
+                break;
+            }
+            Err(_) => break,
         }
-        break;
     }
     if let Some(like) = profile.steps.first().filter(|_| routine.is_finished()) {
         match spreading(&path, like.options()) {
@@ -232,7 +236,7 @@ pub(super) async fn run_steps(args: Run, options: &Options, screen: &Screen) -> 
         }
     }
     if !(args.is_agents && routine.exit() == ExitCode::Interrupted) {
-        keep_results(routine.done(), &results.errors);
+        keep_results(routine.done(), &results);
     }
     if let Some(after) = &profile.after
         && let Err(error) = hook(after, routine.exit())

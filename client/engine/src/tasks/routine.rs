@@ -134,7 +134,7 @@ pub struct Done {
     pub took: Duration,
 }
 
-/// Why no further step may run.
+/// Why a step may not run. Unless it says otherwise, no further step may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Halt {
@@ -144,6 +144,8 @@ pub enum Halt {
     BackupFailed,
     /// A signal has stopped the last step.
     Interrupted,
+    /// A backup had no room for some files, so nothing is forgotten. The other steps run, as a prune may free room.
+    LackedRoom,
 }
 
 /// One run of a routine.
@@ -171,9 +173,11 @@ impl Routine {
         if has_failed(StepKind::Before) {
             return Err(Halt::Unprepared);
         }
-        let lacked_room = kind == StepKind::Forget && self.done.iter().any(|done| done.ending.lacks_room());
-        if lacked_room || (kind != StepKind::Backup && has_failed(StepKind::Backup)) {
+        if kind != StepKind::Backup && has_failed(StepKind::Backup) {
             return Err(Halt::BackupFailed);
+        }
+        if kind == StepKind::Forget && self.done.iter().any(|done| done.ending.lacks_room()) {
+            return Err(Halt::LackedRoom);
         }
         self.pause = FIRST_PAUSE;
         Ok(StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
@@ -241,7 +245,7 @@ mod tests {
     #[test]
     fn nothing_is_forgotten_after_a_backup_that_lacked_room() {
         let crowded = || after(StepKind::Backup, Ending { is_finished: true, ..Ending::of(ExitCode::Fault) });
-        assert_eq!(crowded().begin(StepKind::Forget), Err(Halt::BackupFailed));
+        assert_eq!(crowded().begin(StepKind::Forget), Err(Halt::LackedRoom));
         assert!(crowded().begin(StepKind::Prune).is_ok());
     }
 

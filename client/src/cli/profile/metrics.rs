@@ -7,19 +7,21 @@ use std::path::Path;
 use potluck_proto::durable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 
+use crate::agent::report::add_gaps;
 use crate::tasks::routine::Done;
+use crate::vault::gaps::Gap;
 
 const PREFIX: &str = "potluck_run_";
 const SUCCESS: &str = "success_time_seconds";
 
 /// Replaces the file at `path`, and preserves the time of the last success. `now_s` counts from 1970.
-pub(super) fn write(path: &Path, profile: &str, done: &[Done], now_s: u64) -> std::io::Result<()> {
+pub(super) fn write(path: &Path, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) -> std::io::Result<()> {
     let before = std::fs::read_to_string(path).unwrap_or_default();
     // The collector runs as another user.
-    durable::publish(path, text(&before, profile, done, now_s).as_bytes())
+    durable::publish(path, text(&before, profile, done, gaps, now_s).as_bytes())
 }
 
-fn text(before: &str, profile: &str, done: &[Done], now_s: u64) -> String {
+fn text(before: &str, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) -> String {
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
     // Older versions wrote no label. Another profile's success does not count.
     let own = [gauges.series(SUCCESS, &Labels::default()) + " ", format!("{PREFIX}{SUCCESS} ")];
@@ -29,6 +31,7 @@ fn text(before: &str, profile: &str, done: &[Done], now_s: u64) -> String {
     gauges.one(SUCCESS, "When a run last succeeded, in seconds since 1970", success);
     let left_out: u64 = done.iter().map(|done| done.ending.left_out).sum();
     gauges.one("unreadable_paths", "Paths that the last run's backups could not read completely", left_out);
+    add_gaps(&mut gauges, &gaps.iter().cloned().collect());
     let steps = || done.iter().map(|done| (label("step", &done.step.to_string()), done));
     let codes = steps().map(|(step, done)| (step, done.ending.code));
     gauges.add("step_exit_code", "Exit code of each step of the last run; 0 is success", codes);
@@ -53,8 +56,8 @@ mod tests {
     #[test]
     fn metrics_remember_the_last_run_that_went_well() {
         let name = "my \"own\"} \\\n";
-        let first = text("", name, &backup(0), 100);
-        let second = text(&first, name, &backup(5), 200);
+        let first = text("", name, &backup(0), &[], 100);
+        let second = text(&first, name, &backup(5), &[], 200);
         for line in [
             r#"potluck_run_success_time_seconds{profile="my \"own\"} \\\n"} 100"#,
             r#"potluck_run_step_exit_code{profile="my \"own\"} \\\n",step="backup"} 5"#,
@@ -62,12 +65,12 @@ mod tests {
         ] {
             assert!(second.lines().any(|found| found == line), "{line} is not in\n{second}");
         }
-        assert!(!text(&first, "other", &backup(5), 200).contains(" 100\n"));
+        assert!(!text(&first, "other", &backup(5), &[], 200).contains(" 100\n"));
     }
 
     #[test]
     fn a_success_without_a_label_outlasts_the_upgrade() {
-        let after = text("potluck_run_success_time_seconds 100\n", "nightly", &backup(5), 200);
+        let after = text("potluck_run_success_time_seconds 100\n", "nightly", &backup(5), &[], 200);
         assert!(after.contains("potluck_run_success_time_seconds{profile=\"nightly\"} 100\n"), "{after}");
     }
 }
