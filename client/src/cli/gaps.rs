@@ -89,10 +89,14 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
         let none =
             || Missing(format!("there is no gap at {}: 'potluck gaps' lists them", human::name(path.as_bytes())));
         anyhow::ensure!(!found.is_empty(), none());
-        // Only what the member has seen is accepted, and no later gap beside it.
+        // Only the paths that the member has seen are accepted, and no later gap beside them.
         let seen =
             found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
         Choices::change(&vault, |it| it.accepted.extend(seen)).context(UNSAVED)?;
+        for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
+            let (name, kind) = (human::name(folder.path.as_bytes()), folder.kind.name());
+            screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
+        }
     }
     let choices = Choices::of(&vault);
     computer.gaps = choices.apply(&computer.gaps);
@@ -135,7 +139,9 @@ pub(super) fn line(gap: &Gap) -> String {
 fn remedy(kind: GapKind) -> &'static str {
     match kind {
         GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
-        GapKind::Room => "give more space ('potluck join --space'), ask for a larger quota, or delete something",
+        GapKind::Room => {
+            "give more space ('potluck join --space'), ask for a larger quota, or 'potluck forget' old backups"
+        }
         GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
         GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",
         GapKind::Locked | GapKind::Changed => "close its program, and back up again",

@@ -124,6 +124,8 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     if open.len() > GAPS_SHOWN {
         table.fact("", format!("and {} more: 'potluck gaps' lists all", open.len() - GAPS_SHOWN));
     }
+    let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
+    accepted.take(GAPS_SHOWN).for_each(|gap| table.fact("accepted gap", super::gaps::line(gap)));
     status.chores.last_loss(LOSS_DAYS, now_ms).into_iter().for_each(|(_, text)| table.fact("files gone", text));
     if let Some(agent) = agent {
         let last =

@@ -33,7 +33,8 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }, askAg
   const about = [what, bytes > 0 && `${size(bytes)}.`, standIns >= paths && earlier].filter(Boolean).join(" ");
   const keep = button("Keep its files too", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
   const accept = button("Accept…", async () => {
-    if (!(await agrees(`Do without ${path} for good? Potluck will not warn of it again.`, "Accept"))) return;
+    const later = paths > 1 ? " Nor will it warn of later files in that folder with the same trouble." : "";
+    if (!(await agrees(`Do without ${path} for good? Potluck will not warn of it again.${later}`, "Accept"))) return;
     await call("accept-gap", { kind, path });
     askAgain();
   });
