@@ -4,6 +4,7 @@
 trap 'xargs -r kill -9 <"$here/keys/.node.pid" 2>/dev/null || true' EXIT
 
 answers() { [[ $(potluck status "${@:2}" || true) == "Is the data safe? $1"* ]]; }
+keeps() { printf '[backup]\npaths = ["%s"]\n' "$here/$1" >keys/default/nightly.toml; }
 # shellcheck disable=SC2016 # The inner shell expands them.
 as_host() { unshare --uts bash -c 'hostname "$0" && exec potluck "$@"' "$@"; }
 
@@ -35,6 +36,40 @@ case_a_link_out_of_the_folders_is_a_gap_until_it_is_accepted() {
     potluck gaps --reopen f/Pictures
     potluck backup f disk
     answers Yes
+}
+
+case_a_hidden_link_is_a_gap_if_it_leads_to_a_folder_on_another_disk() {
+    needs root mounts
+    vault
+    mkdir disk tools
+    mount -t tmpfs none disk
+    mkdir disk/{mail,thumbnails}
+    echo some | tee disk/mail/inbox disk/thumbnails/1 >tools/python
+    ln -s ../disk/thumbnails f/.cache
+    ln -s ../tools f/.venv
+    potluck backup f
+    ends 0 potluck gaps
+    ln -s ../disk/mail f/.thunderbird
+    potluck backup f
+    ends 3 potluck gaps
+    says 'f/.thunderbird: 1 link'
+    umount disk
+    potluck backup f
+    ends 3 potluck gaps
+}
+
+case_accepting_a_whole_folder_says_so_and_stays_in_sight() {
+    vault 2
+    echo cat >cat.jpg
+    for n in $(seq 70); do ln -s ../cat.jpg "f/$n"; done
+    ln -s ../cat.jpg f/.face
+    potluck backup f
+    potluck backup f
+    ends 0 potluck gaps --accept f
+    says 'also accepts all later gaps'
+    eventually answers Yes
+    ends 0 potluck status
+    says 'accepted gap .*/f: 70 links'
 }
 
 # Two backups with a gap. Only the first has a large file, so a prune without it must move the second.
@@ -166,6 +201,53 @@ case_a_backup_that_does_not_fit_stores_the_small_files() {
     ends 3 potluck find 4-film
 }
 
+case_a_profile_prunes_and_checks_in_a_full_share_and_its_metrics_have_the_gap() {
+    vault
+    potluck backup f
+    quota 8MB
+    head -c 9M /dev/urandom >f/film
+    printf 'metrics = "%s"\n[backup]\npaths = ["%s"]\n[forget]\nkeep-last = 1\n[prune]\n[check]\n' \
+        "$here/run.prom" "$here/f" >p.toml
+    ends 1 potluck run p.toml
+    says 'what has no room, prune [0-9].*, check [0-9]'
+    same "$(potluck snapshots --json | wc -l)" 2
+    grep -Fx 'potluck_run_gap_bytes{profile="p",kind="room"} 9437184' run.prom
+}
+
+case_photos_that_are_scrambled_only_in_part_are_a_loss() {
+    vault
+    keeps f
+    touch keys/default/agent.toml
+    for n in 1 2; do head -c 12M /dev/urandom >f/$n.jpg; done
+    potluck agent work
+    potluck agent work
+    for n in 1 2; do head -c 50k /dev/urandom | dd of=f/$n.jpg conv=notrunc status=none; done
+    potluck agent work
+    ends 0 potluck agent log
+    says '2 files were deleted or rewritten'
+}
+
+case_thinning_goes_on_for_a_former_list_of_folders_and_spares_backups_by_hand() {
+    vault
+    mkdir new by-hand
+    echo note | tee new/note >by-hand/note
+    for minute in $(seq 10 17); do
+        for folder in f by-hand; do potluck backup $folder --time "$(date -d '200 days ago' +%F) 12:$minute"; done
+    done
+    backups_of() { potluck snapshots --json --path "$1" | wc -l; }
+    echo 'thin = true' >keys/default/agent.toml
+    keeps f
+    potluck agent work
+    same "$(backups_of f)" 8
+    keeps new
+    # One in five may go. If these two counted as the agent's, two would go.
+    potluck backup f
+    potluck backup f
+    sed -i -E 's/("thinned_ms": ?)[0-9]+/\10/' keys/default/agent.journal
+    potluck agent work
+    same "$(backups_of f) $(backups_of by-hand)" '9 8'
+}
+
 case_find_and_restore_reach_what_only_the_delay_keeps() {
     vault
     potluck vault lock --words sheet.txt
@@ -175,7 +257,8 @@ case_find_and_restore_reach_what_only_the_delay_keeps() {
     potluck backup f
     ends 3 potluck restore "$here/f/thesis" --target out
     says 'f/thesis is not in the backup .* has it: give [0-9a-f]{8} as'
-    potluck forget --keep-last 1 --prune
+    ends 0 potluck forget --keep-last 1 --prune
+    says "$(date -d '30 days' +%F)|$(date -d '30 days 5 minutes ago' +%F)"
     ends 0 potluck find thesis
     says forgotten
     potluck restore "$(potluck find thesis --json | grep -oP '"snapshots":\["\K\w+')" --target out
@@ -247,7 +330,7 @@ case_a_member_who_has_agreed_is_named_when_its_backups_stop() {
 # third night, which has room.
 after_a_full_share() {
     vault
-    printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml
+    keeps f
     touch keys/default/agent.toml
     echo old | tee f/mail >f/index
     quota 8MB
