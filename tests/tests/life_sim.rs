@@ -165,10 +165,11 @@ fn fresh_years() {
                 {
                     let (began, year) = (Instant::now(), life::household::live(seed, days, seed % 10 != 0).unwrap());
                     println!(
-                        "seed {seed}: {:.1?}, {} notices, {:?} judged",
+                        "seed {seed}: {:.1?}, {} notices, {:?} judged, without room for {} days",
                         began.elapsed(),
                         year.notices.len(),
-                        year.judged
+                        year.judged,
+                        year.crowded_days
                     );
                     year.faults.iter().for_each(|(kind, (days, first))| println!("  {kind}, on {days} days; {first}"));
                     failed.lock().extend((!year.faults.is_empty()).then_some(seed));

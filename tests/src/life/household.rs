@@ -12,7 +12,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
-use potluck_engine::agent::{AgentFile, Journal};
+use potluck_engine::agent::{AgentFile, Journal, Outcome};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -38,6 +38,8 @@ pub struct Household {
     pub notices: Vec<(u32, String)>,
     /// How many files were compared after a restore, and how many vanished ones were looked for.
     pub judged: (u64, u64),
+    /// The most days in a row on which small files had no room, although no films came.
+    pub crowded_days: u32,
 }
 
 /// Lives so many days. Without `has_trouble` the member only adds, edits and deletes a few files.
@@ -58,6 +60,7 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
         desk.processes.ahead_ms = 0;
         let event = if has_trouble && day > 2 { rng.random_range(0..150) } else { u32::MAX };
         tracing::info!(day, event, troubles = ?folder.troubles);
+        let mut closes_after_ms = None;
         match event {
             0 | 1 => folder.begin(Trouble::Link)?,
             2 | 3 => folder.begin(Trouble::AbsentDisk)?,
@@ -71,13 +74,16 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             20..=22 => desk.device.host = format!("desk-{day}.example"),
             23..=25 => desk.processes.ahead_ms = DAY_MS * [-9000, -40, 100, 4000][rng.random_range(0..4)],
             26 | 27 => off_until = day + rng.random_range(2..9),
-            28..=33 => shut_down_early(&mut desk, &folder, rng.random_range(1..1500)).await?,
+            28..=33 => closes_after_ms = Some(rng.random_range(1..1500)),
             _ => {}
         }
         if day >= off_until {
             fs::write(desk.vault.nightly_profile(), folder.profile())?;
-            let (before, runs) = (folder.expected()?, Journal::read(&desk.vault).runs.last().map(|run| run.begun_ms));
+            let (before, run_before) = (folder.expected()?, last_run_ms(&desk));
             let writers = folder.start_writers();
+            if let Some(after_ms) = closes_after_ms {
+                shut_down_early(&mut desk, after_ms).await;
+            }
             let notices = desk.wake().await?;
             writers.abort();
             writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
@@ -85,7 +91,7 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
                 ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
             judge.hear(day, (&folder, &before), (room, desk.processes.ahead_ms != 0), notices);
             desk.processes.ahead_ms = 0;
-            if Journal::read(&desk.vault).runs.last().map(|run| run.begun_ms) != runs {
+            if last_run_ms(&desk) != run_before {
                 judge.after_backup(&mut desk, &folder, before).await?;
             }
             judge.look_for_vanished(&mut desk, &mut rng).await?;
@@ -95,12 +101,15 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
     Ok(judge.end(has_trouble))
 }
 
+/// When the last run began whose backup was not cut short.
+fn last_run_ms(desk: &Desk) -> Option<u64> {
+    Journal::read(&desk.vault).runs.iter().rfind(|run| run.outcome != Outcome::PutOff).map(|run| run.begun_ms)
+}
+
 /// The lid closes so many milliseconds after a backup has begun. The agent goes on later that day.
-async fn shut_down_early(desk: &mut Desk, folder: &Folder, after_ms: u64) -> anyhow::Result<()> {
-    fs::write(desk.vault.nightly_profile(), folder.profile())?;
+async fn shut_down_early(desk: &mut Desk, after_ms: u64) {
     desk.processes.command(&desk.cluster, &desk.device, &["agent", "work"], ());
     tokio::time::sleep(Duration::from_millis(after_ms)).await;
     desk.processes.interrupt(|()| true);
     desk.processes.ended().await;
-    Ok(())
 }

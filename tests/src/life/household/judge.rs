@@ -49,6 +49,8 @@ pub(super) struct Judge {
     /// The last notice of a gap, and the last warning that vanished files go early.
     told_on: Option<u32>,
     warned_on: Option<u32>,
+    /// The first day of the present row of backups that had no room for small files, although no films came.
+    crowded_since: Option<u32>,
 }
 
 fn restored(target: &Path, path: &Path) -> PathBuf {
@@ -138,6 +140,7 @@ impl Judge {
         lacking.extend(torn.map(|(path, _)| path.clone()));
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
         self.judge_gaps(folder, &lacking, &answer, &field(&status, "gaps"));
+        self.count_crowded_days(folder, &field(&status, "gaps"));
         for (path, version) in std::mem::replace(&mut self.stored, stored) {
             if before.lacks(&version) && self.stored.get(&path) != Some(&version) {
                 self.vanished.push((path, version, self.day));
@@ -175,6 +178,15 @@ impl Judge {
             None if in_doubt.iter().any(|it| folder.troubles.contains_key(it)) && answer["answer"] == "careful" => {}
             None => self.fault("the answer does not fit the files", answer.to_string()),
         }
+    }
+
+    fn count_crowded_days(&mut self, folder: &Folder, gaps: &Value) {
+        let without_room = gaps.as_array().into_iter().flatten().filter(|gap| gap["kind"] == "room");
+        let mut paths = without_room.filter_map(|gap| gap["path"].as_str()).map(Path::new);
+        let is_crowded = !folder.troubles.contains_key(&Trouble::Films)
+            && paths.any(|path| !path.starts_with(folder.place_of(Trouble::Download)));
+        self.crowded_since = is_crowded.then(|| self.crowded_since.unwrap_or(self.day));
+        self.year.crowded_days = self.year.crowded_days.max(self.crowded_since.map_or(0, |first| self.day + 1 - first));
     }
 
     /// Looks for all that has vanished lately, and restores one of them.
