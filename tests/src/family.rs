@@ -14,6 +14,7 @@ pub mod heap;
 mod hollow;
 mod jobs;
 mod spinning;
+mod vanishing;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -79,6 +79,22 @@ pub(super) fn copy(effort: Effort) -> Result<Vec<Figure>> {
     Ok(report.figures)
 }
 
+/// Vanished files and gaps, at one size.
+pub(super) fn files(effort: Effort) -> Result<Vec<Figure>> {
+    let mut report = Report::of(files_for(effort));
+    sim::run(SEED, between(), NEVER, async |network| {
+        let mut family = Family::new(network, SEED, files_for(effort), Lists::InSpine).await?;
+        family.night(0).await?;
+        report.add("a night with 5 new photos", family.night(5).await?.0, [None; 3]);
+        report.add("housekeeping after 500 deleted photos", family.lose_album().await?, [None; 3]);
+        report.add("finding one of them", family.find_photo().await?, [None; 3]);
+        report.add("a night with a file that has no room", family.night_without_room().await?, [None; 3]);
+        report.add("the status with that gap", family.status_with_gap().await?, [None; 3]);
+        anyhow::Ok(())
+    })?;
+    Ok(report.figures)
+}
+
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let sizes = match effort {
         Effort::Full => vec![FILES / 100, FILES / 10, FILES],

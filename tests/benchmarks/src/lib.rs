@@ -58,6 +58,7 @@ const BENCHES: &[Bench] = &[
     ("backup", backup::run),
     ("copy", backup::copy::run),
     ("family-copy", family::copy),
+    ("family-files", family::files),
     ("mount", mount::run),
     ("gateway", gateway::run),
 ];

@@ -1,0 +1,88 @@
+//! What it costs a family to notice, keep and find the files that vanish, and to back up beside a file without room.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use potluck::archive::{Backup, BackupOptions, Pattern, Patterns, Source};
+use potluck::session::Session;
+use potluck::vault::gaps::GapKind;
+use potluck_engine::tasks::Unobserved;
+use potluck_engine::tasks::find::find;
+use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
+use potluck_engine::tasks::selection::SnapshotFilter;
+use potluck_engine::tasks::status::Status;
+
+use super::jobs::{DOCUMENT, write_files};
+use super::{Cost, Family, SNAPSHOTS};
+
+/// The album that is deleted, and one of its 500 photos.
+const ALBUM: &str = "album-0001";
+const PHOTO: &str = "IMG_0000502.jpg";
+
+/// Bytes on the nodes that a full quota has left.
+const LEFT: u64 = 20_000_000;
+
+impl Family {
+    /// Deletes an album and backs up. Returns the cost of the housekeeping after that, without the weekly chores. It
+    /// must notice the loss, and keep each snapshot, as each has the last version of some file.
+    pub async fn lose_album(&self) -> Result<Cost> {
+        let mut chores = Chores::default();
+        chores.sampled_ms = self.cluster.clock()();
+        self.keep_house(&[], &mut chores).await?;
+        fs::remove_dir_all(self.pictures.join(ALBUM))?;
+        let (_, (made, _)) = self.measure(self.back_up(self.laptop.nightly(), &self.pictures)).await?;
+        chores.thinned_ms = 0;
+        let (cost, said) = self.keep_house(&[made], &mut chores).await?;
+        ensure!(said == ["Since the backup before, 500 files were deleted or rewritten."], "{said:?}");
+        Ok(cost)
+    }
+
+    async fn keep_house(&self, made: &[String], chores: &mut Chores) -> Result<(Cost, Vec<String>)> {
+        let job = async |session: &Session| {
+            let (keep, begun_ms) = (Some(Keep::default()), session.now_ms());
+            Ok(Housekeeping { session, made, begun_ms, keep, observer: &Unobserved }.run(chores).await)
+        };
+        self.measure(self.with(self.laptop.owner.clone(), job)).await
+    }
+
+    /// Searches all snapshots for a photo of that album.
+    pub async fn find_photo(&self) -> Result<Cost> {
+        let job = async |session: &Session| {
+            let mut name = Patterns::new(Pattern::arguments(&[PHOTO.into()]), &[], false)?;
+            Ok(find(session, &session.state().await?, &mut name, &SnapshotFilter::default(), &Unobserved).await?.0)
+        };
+        let (cost, found) = self.measure(self.with(self.laptop.owner.clone(), job)).await?;
+        ensure!(found.len() == 1 && found[0].snapshots().len() >= SNAPSHOTS, "{found:?}");
+        Ok(cost)
+    }
+
+    /// A night with a new document, and a download for which the quota has no room.
+    pub async fn night_without_room(&mut self) -> Result<Cost> {
+        let vault = self.laptop.owner.profile()?.vault;
+        let used = self.with(self.laptop.owner.clone(), async |it| it.on_nodes().await.context("no size")).await?;
+        self.cluster.set_quota(vault, used + LEFT).await?;
+        tokio::time::sleep(std::time::Duration::from_secs(120)).await;
+        write_files(&self.pictures.join("downloads"), 2000, 1, 2 * LEFT)?;
+        write_files(&self.pictures.join("letters"), 2001, 1, DOCUMENT / 2)?;
+        let job = async |session: &Session| {
+            let source = Source::files(std::slice::from_ref(&self.pictures))?;
+            let backup = Backup::new(session, &source, BackupOptions::default());
+            Ok(backup.run(&backup.start(&Unobserved).await?, session.writer().await?, &Unobserved).await?)
+        };
+        let (cost, done) = self.measure(self.with(self.laptop.nightly(), job)).await?;
+        ensure!(done.complete && done.stats.bytes == DOCUMENT / 2, "{done:?}");
+        Ok(cost)
+    }
+
+    /// The status after that night, which must name the download.
+    pub async fn status_with_gap(&self) -> Result<Cost> {
+        let job = async |session: &Session| {
+            let mut status = Status::default();
+            status.ask(session, &Unobserved).await?;
+            Ok(status.computer.context("no answer for this computer")?.gaps)
+        };
+        let (cost, gaps) = self.measure(self.with(self.laptop.owner.clone(), job)).await?;
+        ensure!(gaps.totals() == [(GapKind::Room, (1, 2 * LEFT))].into(), "{gaps:?}");
+        Ok(cost)
+    }
+}
