@@ -164,14 +164,23 @@ impl Chores {
         let commands = first.before.as_deref().map(human::short).map(|id| {
             format!(" 'potluck diff {id} latest' lists them, and 'potluck restore {id} --target FOLDER' gets them.")
         });
+        let is_recent = |found_ms: u64| self.true_ms.unwrap_or(now_ms).abs_diff(found_ms) < days * DAY_MS;
+        // After an earlier loss, that backup may itself hold scrambled files.
+        let earlier = || self.shrunk.iter().filter(|it| it.found_ms != found_ms && is_recent(it.found_ms));
+        let oldest = earlier().min_by_key(|it| it.before_ms).map(|oldest| {
+            let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
+            let (files, date) = (were(earlier().map(|it| it.files).sum()), human::date(oldest.before_ms));
+            format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.")
+        });
         let text = format!(
             "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It stays \
-             for at least 90 days.{}",
+             for at least 90 days.{}{}",
             were(all().map(|it| it.files).sum()),
             human::date(first.before_ms),
-            commands.unwrap_or_default()
+            commands.unwrap_or_default(),
+            oldest.unwrap_or_default()
         );
-        (self.true_ms.unwrap_or(now_ms).abs_diff(found_ms) < days * DAY_MS).then_some((found_ms, text))
+        is_recent(found_ms).then_some((found_ms, text))
     }
 
     /// Notes that a run's chores begin. Save this at once: a run that is killed then counts as unfinished.
