@@ -1,7 +1,7 @@
 //! Finds the links that lead out of the folders of a backup. A backup stores only the link, not what lies behind it.
 //!
-//! The links of programs are no gap: those that lead into the system's own folders, and hidden ones. But a hidden link
-//! to a folder on another disk is a gap, because people move their mail there.
+//! The links of programs are no gap: those that lead into the system's own folders, and most hidden ones. But people
+//! move their mail too. So a hidden link counts if it lies at the top, or leads to a folder on another disk.
 
 use std::collections::HashSet;
 use std::fs;
@@ -77,11 +77,11 @@ fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
     (has_data && !is_in_vault).then_some(target)
 }
 
-/// Whether a hidden link's target is a folder that a person has moved to another disk.
-fn is_moved_folder(link: &Path, target: &Path) -> bool {
+/// Whether a person has probably made a hidden link. It `is_at_top` if it lies directly in a kept folder.
+fn is_by_hand(link: &Path, target: &Path, is_at_top: bool) -> bool {
     let disk = |folder: &Path| stat(folder).ok().filter(|it| it.is_dir()).map(|it| it.dev());
     let is_temporary = TEMPORARY.iter().any(|folder| target.starts_with(folder) && !link.starts_with(folder));
-    !is_temporary && disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other))
+    !is_temporary && (is_at_top || disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other)))
 }
 
 impl<'a> Links<'a> {
@@ -110,11 +110,12 @@ impl<'a> Links<'a> {
         // A folder that stands for many gaps says nothing about the hidden links in it.
         let is_named = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
         let was_gap = earlier.all().iter().any(|gap| gap.kind == GapKind::Link && is_named(gap));
+        let is_at_top = inside.iter().count() == 1;
         let ((sender, answer), asked) = (mpsc::channel(), (link.to_owned(), written.clone()));
         let is_stuck = &mut self.is_stuck[usize::from(is_hidden)];
         if !*is_stuck {
             let target =
-                move || real_target(&asked.0, asked.1).filter(|it| !is_hidden || is_moved_folder(&asked.0, it));
+                move || real_target(&asked.0, asked.1).filter(|it| !is_hidden || is_by_hand(&asked.0, it, is_at_top));
             drop(std::thread::Builder::new().spawn(move || sender.send(target())));
         }
         let Ok(target) = answer.recv_timeout(if *is_stuck { Duration::ZERO } else { DEADLINE }) else {
