@@ -25,7 +25,7 @@ use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, last_quiet_version, pick};
 use crate::tasks::{TaskError, Unobserved};
-use crate::vault::entry::Entry;
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gap, GapKind};
 
 /// Most snapshots that are searched for a path that the chosen one lacks.
@@ -128,6 +128,12 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     }
     let asked =
         Vec::from_iter(found.iter().map(|(key, _)| format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))));
+    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == Kind::Symlink) {
+        let link = human::name(key);
+        context
+            .screen
+            .warn(format!("/{link} is a link, and comes back as one. For the files behind it, name its target"));
+    }
     let mut target = expanded(args.target);
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
