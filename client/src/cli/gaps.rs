@@ -39,7 +39,7 @@ pub(super) struct Gaps {
     /// A program rotates its own backups in this folder of the vault: no daily snapshots of it, and no alarm
     #[arg(long, value_name = "FOLDER")]
     rotates: Vec<String>,
-    /// Take back --accept or --rotates for this path
+    /// Take back --accept at or below this path, or --rotates for this folder
     #[arg(long, value_name = "PATH")]
     reopen: Vec<PathBuf>,
     /// This computer only restores or mounts, and needs no backup: on or off
@@ -97,6 +97,10 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
             let (name, kind) = (human::name(folder.path.as_bytes()), folder.kind.name());
             screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
         }
+        if found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Room)) && vault.nightly_profile().exists()
+        {
+            screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
+        }
     }
     let choices = Choices::of(&vault);
     computer.gaps = choices.apply(&computer.gaps);
@@ -111,7 +115,7 @@ fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
     let (before, path) = (Choices::of(vault), stored(typed));
     let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
     Choices::change(vault, |choices| {
-        choices.accepted.retain(|(_, accepted)| *accepted != path);
+        choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));
         choices.rotating.retain(|rotating| *rotating != folder);
     })
     .context(UNSAVED)?;
@@ -140,7 +144,8 @@ fn remedy(kind: GapKind) -> &'static str {
     match kind {
         GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
         GapKind::Room => {
-            "give more space ('potluck join --space'), ask for a larger quota, or 'potluck forget' old backups"
+            "give more space ('potluck join --space'), or ask your friends to if yours is the largest disk. Or ask for \
+             a larger quota, or 'potluck forget' old backups"
         }
         GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
         GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",

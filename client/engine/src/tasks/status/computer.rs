@@ -50,7 +50,8 @@ impl Computer {
             if is_replaced || paths.iter().all(|path| is_covered(path)) {
                 continue;
             }
-            if kept.snapshot.left_out > 0 {
+            // That count leaves the accepted gaps out.
+            if kept.snapshot.left_out > 0 || !choices.accepted.is_empty() {
                 let recorded = session.gaps(state, &kept.snapshot).await;
                 gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
             }
