@@ -280,6 +280,25 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await page.goto(papers);
 });
 
+test("a file that only the delay keeps is found and put back", async () => {
+  const papers = page.url();
+  write("Studies/thesis.txt", "five years");
+  potluck("backup", "Studies");
+  potluck("forget", "latest");
+  fs.rmSync(at("Studies/thesis.txt"));
+  await page.reload();
+  await search("thesis");
+  await says(page, "grid", /thesis.*kept only for some more days/s);
+  await press(button("thesis.txt"));
+  await says(page, "preview", "five years");
+  await press(page.locator("dialog").getByRole("button", { name: "keep both" }));
+  await says(page, "put-text", "1 file put back");
+  assert.equal(`${read("Studies/thesis.txt")}`, "five years");
+  await press(button("Done"));
+  await page.goto(papers);
+  await page.reload();
+});
+
 test("a copy is set up on the page, and the agent fills it", async () => {
   const papers = page.url();
   await press(tab("Overview"));

@@ -33,40 +33,61 @@ case_a_link_out_of_the_folders_is_a_gap_until_it_is_accepted() {
     ends 3 potluck gaps
     says f/More
     never_says 'f/Pictures: 1'
-    potluck gaps --reopen f/Pictures
+    potluck gaps --reopen f
     potluck backup f disk
     answers Yes
+    ends 0 potluck restore "$here/f/Pictures" --target link
+    says 'is a link, and comes back as one'
 }
 
-case_a_hidden_link_is_a_gap_if_it_leads_to_a_folder_on_another_disk() {
+case_a_hidden_link_is_a_gap_at_the_top_or_if_it_leads_to_another_disk() {
     needs root mounts
     vault
-    mkdir disk tools
+    mkdir disk tools f/{project,.local}
     mount -t tmpfs none disk
     mkdir disk/{mail,thumbnails}
     echo some | tee disk/mail/inbox disk/thumbnails/1 >tools/python
     ln -s ../disk/thumbnails f/.cache
-    ln -s ../tools f/.venv
+    ln -s ../../tools f/project/.venv
     potluck backup f
     ends 0 potluck gaps
-    ln -s ../disk/mail f/.thunderbird
+    ln -s ../../disk/mail f/.local/mail
+    ln -s ../tools f/.thunderbird
     potluck backup f
     ends 3 potluck gaps
     says 'f/.thunderbird: 1 link'
+    says 'f/.local/mail: 1 link'
     umount disk
     potluck backup f
     ends 3 potluck gaps
+    says 'f/.local/mail: 1 link'
+}
+
+# macOS answers so for a folder that is only in iCloud.
+case_a_folder_that_is_only_in_a_cloud_is_a_gap_and_keeps_its_last_version() {
+    needs strace
+    vault
+    mkdir f/Drive
+    echo cat >f/Drive/cat.jpg
+    potluck backup f
+    ends 3 strace -f -qq -o /dev/null -P "$here/f/Drive" -e trace=getdents64 -e inject=getdents64:error=EDEADLK \
+        potluck backup f
+    ends 3 potluck gaps --json
+    says '"kind":"cloud","path":"[^"]*/f/Drive","stand_ins":1'
+    same "$(potluck dump latest "$here/f/Drive/cat.jpg")" cat
 }
 
 case_accepting_a_whole_folder_says_so_and_stays_in_sight() {
     vault 2
     echo cat >cat.jpg
     for n in $(seq 70); do ln -s ../cat.jpg "f/$n"; done
-    ln -s ../cat.jpg f/.face
+    mkdir f/.icons
+    ln -s ../../cat.jpg f/.icons/face
     potluck backup f
     potluck backup f
     ends 0 potluck gaps --accept f
     says 'also accepts all later gaps'
+    potluck backup f
     eventually answers Yes
     ends 0 potluck status
     says 'accepted gap .*/f: 70 links'
@@ -214,17 +235,22 @@ case_a_profile_prunes_and_checks_in_a_full_share_and_its_metrics_have_the_gap() 
     grep -Fx 'potluck_run_gap_bytes{profile="p",kind="room"} 9437184' run.prom
 }
 
-case_photos_that_are_scrambled_only_in_part_are_a_loss() {
+case_photos_that_are_scrambled_only_in_part_are_a_loss_that_no_later_one_hides() {
     vault
     keeps f
     touch keys/default/agent.toml
-    for n in 1 2; do head -c 12M /dev/urandom >f/$n.jpg; done
+    for n in 1 2; do head -c 12M /dev/urandom | tee $n.jpg >f/$n.jpg; done
     potluck agent work
     potluck agent work
     for n in 1 2; do head -c 50k /dev/urandom | dd of=f/$n.jpg conv=notrunc status=none; done
     potluck agent work
     ends 0 potluck agent log
     says '2 files were deleted or rewritten'
+    potluck agent work
+    rm f/*.jpg
+    potluck agent work
+    ends 8 potluck status
+    potluck dump "$(grep -oP 'before that is of [^(]*\(\K\w+' "$here.said")" "$here/f/1.jpg" | cmp - 1.jpg
 }
 
 case_thinning_goes_on_for_a_former_list_of_folders_and_spares_backups_by_hand() {
