@@ -126,14 +126,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             found => found?,
         });
     }
-    let asked =
-        Vec::from_iter(found.iter().map(|(key, _)| format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))));
-    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == Kind::Symlink) {
-        let link = human::name(key);
-        context
-            .screen
-            .warn(format!("/{link} is a link, and comes back as one. For the files behind it, name its target"));
-    }
+    let asked = Vec::from_iter(found.iter().map(|(key, _)| path_of(key)));
+    tell_of_links(context, &found);
     let mut target = expanded(args.target);
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
@@ -218,6 +212,20 @@ async fn top_of(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry
     let mut top = all.next().unwrap_or_default();
     all.for_each(|other| top.truncate(top.iter().zip(other).take_while(|(ours, theirs)| *ours == theirs).count()));
     Ok(reader.lookup(top.join(&b'/')).await?.filter(|(key, _)| key.ends_with(b"/")))
+}
+
+/// A key as a gap would name it.
+fn path_of(key: &[u8]) -> String {
+    format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
+}
+
+fn tell_of_links(context: &Context<'_>, found: &[(Bytes, Entry)]) {
+    for (key, _) in found.iter().filter(|(_, entry)| entry.kind == Kind::Symlink) {
+        let link = human::name(key);
+        context
+            .screen
+            .warn(format!("/{link} is a link, and comes back as one. For the files behind it, name its target"));
+    }
 }
 
 /// Says how to fill another folder, if this computer lacks the backed-up one, as under another user name.
