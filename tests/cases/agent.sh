@@ -25,6 +25,7 @@ listen() {
 }
 heard() { same "$(grep -cE -- "$2" heard)" "$1"; }
 logs() { [[ $(potluck agent log "${@:2}") =~ $1 ]]; }
+shows() { [[ $(potluck status || true) =~ $1 ]]; }
 has() { same "$(potluck snapshots --json | grep -c '"complete":true')" "$1"; }
 last_run() { potluck agent log --json | grep -oP '"runs":\[\K[^]]*'; }
 has_run_since() { [ "$(last_run)" != "$1" ] && logs '"working":false' --json; }
@@ -156,6 +157,22 @@ case_a_large_deletion_and_a_cluster_without_room_are_told() {
     sleeps
     eventually heard 1 'much was deleted.*undelete --since'
     eventually heard 1 'room runs short'
+}
+
+case_a_notice_of_files_without_room_says_when_room_returns() {
+    listen
+    founds --lock
+    head -c 20M /dev/urandom >Photos/film
+    potluck backup -q Photos
+    rm Photos/film
+    potluck backup -q Photos
+    potluck forget --keep-last 1
+    potluck prune
+    potluck node quota "$(potluck node vaults | awk 'NR == 2 { print $1 }')" 30MB <sheet.txt.cluster
+    eventually shows 'free again on'
+    head -c 20M /dev/urandom >Photos/film
+    works
+    eventually heard 1 'without room.*MB are free now.*pruned data returns by 2'
 }
 
 case_housekeeping_takes_only_its_own_and_frees_old_versions() {

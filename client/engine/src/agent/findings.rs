@@ -10,7 +10,7 @@ use crate::human;
 use crate::session::Copies;
 use crate::tasks::housekeeping::{Chores, WARNING_DAYS};
 use crate::tasks::status::newcomers::Newcomer;
-use crate::tasks::status::{OVERDUE_MS, Status};
+use crate::tasks::status::{OVERDUE_MS, Reports, Status};
 
 /// A machine that wakes gets so long to catch up before its backup counts as overdue.
 const CATCH_UP_MS: u64 = HOUR_MS;
@@ -157,6 +157,24 @@ impl Findings {
         self.set(Cause::Upkeep, 0, Some("The agent's settings cannot be read: 'potluck status' says why.".into()));
     }
 
+    /// `size` is that of the last backup. Room can return by itself, even between a backup and its notice.
+    fn add_room(&mut self, status: &Status, reports: &Reports, size: u64) {
+        let room = status.room_by_quota().unwrap_or(u64::MAX).min(reports.room());
+        let until_ms = status.guard.as_ref().and_then(|guard| guard.waiting_until_ms);
+        let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
+        let (left, returning) = (human::size(room), returning.unwrap_or_default());
+        if let Some(Some(gap)) = self.causes.get_mut(&Cause::Room) {
+            gap.text += &format!(" The next backup tries again, and about {left} are free now.{returning}");
+            return;
+        }
+        let (days, some_sleep) = (status.account().and_then(|it| it.days_left), reports.overview.stripes.silent > 0);
+        let short = (days.is_some() || room <= size / 20).then(|| {
+            let lasts = days.map(|days| format!(", or {}", human::count(days, "day"))).unwrap_or_default();
+            format!("About {left} are left{lasts}. {MORE_ROOM}{returning}")
+        });
+        self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
+    }
+
     /// Adds what the cluster and the vault say.
     pub fn add(&mut self, status: &Status) {
         let Some(reports) = &status.reports else { return };
@@ -177,15 +195,7 @@ impl Findings {
         }
         let Some(backups) = &status.backups else { return };
         let size = backups.last.as_ref().map_or(0, |kept| kept.snapshot.size());
-        let room = status.room_by_quota().unwrap_or(u64::MAX).min(reports.room());
-        let days = status.account().and_then(|account| account.days_left);
-        let short = (days.is_some() || room <= size / 20).then(|| {
-            let lasts = days.map(|days| format!(", or {}", human::count(days, "day"))).unwrap_or_default();
-            format!("About {} are left{lasts}. {MORE_ROOM}", human::size(room))
-        });
-        if !self.causes.contains_key(&Cause::Room) {
-            self.set(Cause::Room, if some_sleep && days.is_none() { SLEEP_MS } else { 0 }, short);
-        }
+        self.add_room(status, reports, size);
         let stopped = Vec::from_iter(status.club.iter().filter(|member| member.needs_a_call(status.now_ms)));
         let names = Vec::from_iter(stopped.iter().map(|member| human::name(member.name.as_bytes()))).join(", ");
         let text =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use potluck_proto::notice::{Channel, Notice, Targets};
 use serde::{Deserialize, Serialize};
 
-use super::{AgentFile, Cause, DAY_MS, Findings, HOUR_MS, Journal, MINUTE_MS};
+use super::{AgentFile, Cause, DAY_MS, Findings, HOUR_MS, Journal, MINUTE_MS, Outcome};
 
 /// The time between two looks at the cluster, and between two looks at the journal while anything is pending.
 const SURVEY_MS: u64 = 6 * HOUR_MS;
@@ -89,7 +89,8 @@ impl Told {
             || [Cause::No, Cause::Careful].iter().any(|cause| self.open.get(cause).is_some_and(|open| !open.is_ripe));
         let age = now_ms.abs_diff(if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms });
         let has_backed_up = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
-        let had_no_room = self.open.contains_key(&Cause::Room);
+        let had_no_room = self.open.contains_key(&Cause::Room)
+            || journal.runs.last().is_some_and(|run| run.outcome == Outcome::Crowded);
         age >= SURVEY_MS || (is_unsure && age >= RESURVEY_MS) || ((is_unsure || had_no_room) && has_backed_up)
     }
 

@@ -59,7 +59,9 @@ impl Guarded {
             if self.delay_seconds > 0 {
                 let replies = session.follow_sweep(0).await;
                 self.waiting_bytes = replies.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
-                let left_s = replies.iter().filter(|it| it.waiting > 0 && it.waits_s > 0).map(|it| it.waits_s).max();
+                // After a prune or a restart, a node knows the date long before it has counted the bytes.
+                let keeping = replies.iter().filter(|it| (it.waiting > 0 || !it.done) && it.waits_s > 0);
+                let left_s = keeping.map(|it| it.waits_s).max();
                 self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
             if session.endangered(state).await? > 0 {
