@@ -30,6 +30,8 @@ pub mod proof;
 pub mod quorum;
 pub mod replica;
 pub mod ring;
+#[doc(hidden)]
+pub mod schedule;
 pub mod scheme;
 pub mod shares;
 pub mod short;
