@@ -12,7 +12,6 @@ mod enrolling;
 mod error;
 mod fetch;
 pub mod gate;
-mod gather;
 mod headers;
 pub mod heads;
 mod helpers;
@@ -23,6 +22,7 @@ mod nearby;
 mod placing;
 mod proving;
 mod quorum;
+mod schedule;
 pub mod status;
 pub mod stripes;
 mod sweeping;
@@ -52,9 +52,6 @@ pub use stripes::{Placed, PutError};
 
 /// Milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
-
-/// Most bytes of cached blocks.
-const CACHE_BYTES: usize = 8 << 20;
 
 /// Most stripes whose headers and holders are remembered.
 const CACHE_STRIPES: usize = 1024;
@@ -87,6 +84,7 @@ pub struct Cluster {
     calls: Arc<Calls>,
     executor: Executor,
     cache: Arc<Cache>,
+    scheduler: Arc<fetch::Scheduler>,
     unnamed: Arc<Unnamed>,
     helpers: Arc<helpers::Helpers>,
     nearby: Arc<nearby::Nearby>,
@@ -100,12 +98,13 @@ impl Cluster {
     pub fn new(parts: Parts) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
         members.guide(&parts.endpoint);
-        let calls = Calls::new(parts.endpoint, members, parts.rng, parts.download);
-        let cache = Cache::new(CACHE_STRIPES, CACHE_BYTES);
+        let calls = Calls::new(parts.endpoint, members, parts.rng);
+        let cache = Cache::new(CACHE_STRIPES);
         Self {
             calls: Arc::new(calls),
             executor: parts.executor,
             cache: Arc::new(cache),
+            scheduler: Arc::new(fetch::Scheduler::new(parts.download)),
             unnamed: Arc::default(),
             helpers: Arc::default(),
             nearby: Arc::default(),

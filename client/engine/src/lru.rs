@@ -27,12 +27,16 @@ impl<K: Hash + Eq + Clone, V> Lru<K, V> {
         Some(value)
     }
 
+    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
+        let (value, cost, turn) = self.entries.remove(key)?;
+        self.order.remove(&turn);
+        self.cost -= cost;
+        Some(value)
+    }
+
     /// Inserts or replaces a value. A value that costs more than the limit is not stored.
     pub(crate) fn insert(&mut self, key: K, value: V, cost: usize) {
-        if let Some((_, old_cost, old_turn)) = self.entries.remove(&key) {
-            self.order.remove(&old_turn);
-            self.cost -= old_cost;
-        }
+        self.remove(&key);
         if cost > self.limit {
             return;
         }

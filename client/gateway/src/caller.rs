@@ -15,25 +15,28 @@ use crate::body::Pieces;
 use crate::fault::{Fault, Outcome};
 use crate::keys::{Key, RESERVED, Rights};
 
-/// So many downloads read so far ahead. The others make do with little.
-const WIDE: (usize, usize) = (4, 8 << 20);
+/// So many downloads read so many bytes ahead. Only a window of two stripes fills all friends' lines.
+const WINDOWS: [(usize, usize); 2] = [(1, 40 << 20), (4, 8 << 20)];
+
+/// The bytes that any further download reads ahead.
 const NARROW: usize = 512 << 10;
 
 /// What all callers share.
 pub(crate) struct Store {
     pub(crate) objects: Objects,
-    wide: Arc<Semaphore>,
+    windows: [(Arc<Semaphore>, usize); 2],
 }
 
 impl Store {
     pub(crate) fn new(objects: Objects) -> Arc<Self> {
-        Arc::new(Self { objects, wide: Arc::new(Semaphore::new(WIDE.0)) })
+        Arc::new(Self { objects, windows: WINDOWS.map(|(count, bytes)| (Arc::new(Semaphore::new(count)), bytes)) })
     }
 
     /// A range of a file.
     pub(crate) fn read(&self, view: &Reader, entry: Entry, range: Range<u64>) -> Pieces {
-        let wide = self.wide.clone().try_acquire_owned().ok().filter(|_| range.end - range.start > NARROW as u64);
-        let file = view.open(entry).stream(range).within(if wide.is_some() { WIDE.1 } else { NARROW });
+        let mut windows = self.windows.iter().filter(|_| range.end - range.start > NARROW as u64);
+        let wide = windows.find_map(|(free, bytes)| Some((free.clone().try_acquire_owned().ok()?, *bytes)));
+        let file = view.open(entry).stream(range).within(wide.as_ref().map_or(NARROW, |(_, bytes)| *bytes));
         stream::unfold((file, wide), |(mut file, wide)| async {
             Some((file.next().await?.map_err(Fault::from), (file, wide)))
         })

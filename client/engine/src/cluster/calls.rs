@@ -11,16 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, Endpoint, Peer, Rate};
+use potluck_proto::transport::{CallError, Endpoint, Peer};
+use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{reply, request};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::latency::{HEDGE_MIN, Latency, Pace};
+use self::latency::{HEDGE_MIN, Latency};
 use super::Members;
-use super::gather::Distance;
+use super::schedule::{Distance, NodeFacts};
 use super::uplink::Uplink;
 
 /// Most concurrent calls per node. A node serves 128 per connection.
@@ -28,9 +29,6 @@ const CALLS_PER_NODE: usize = 32;
 
 /// Shard bytes of all puts in flight. Further puts wait.
 const PUT_BYTES: usize = 80 << 20;
-
-/// Shard and result bytes of all reads in flight. Further reads wait.
-const READ_BYTES: usize = 120 << 20;
 
 /// Most bad-shard reports in flight. Further reports are dropped.
 const REPORTS: usize = 8;
@@ -40,9 +38,6 @@ const STRAGGLERS: usize = 16;
 
 /// Timeout for a small reply from a node that is known to be down. It is long enough if the node is back.
 pub(super) const DOWN_WAIT: Duration = Duration::from_millis(1500);
-
-/// Packet headers add about one byte per this many payload bytes.
-const HEADERS_PART: u64 = 25;
 
 /// Budgets are counted in units of this many bytes.
 const UNIT: usize = 1 << 10;
@@ -68,9 +63,6 @@ const NOT_CONNECTED: Duration = Duration::from_secs(1);
 
 /// A node with a shorter round trip is in this house. No line to a provider and back is as quick.
 const IN_HOUSE: Duration = Duration::from_millis(3);
-
-/// A node with a longer round trip is asked after the others.
-const NEAR: Duration = Duration::from_millis(80);
 
 /// One node's concurrency limit and statistics.
 struct Lane {
@@ -133,8 +125,6 @@ pub(super) struct Calls {
     lanes: Mutex<BTreeMap<NodeId, Arc<Lane>>>,
     /// Bytes of puts in flight.
     pub(super) puts: Budget,
-    /// Bytes of reads in flight.
-    pub(super) reads: Budget,
     pub(super) uplink: Uplink,
     /// Notified when an operation must be retried for lack of nodes.
     pub(super) stalled: Notify,
@@ -142,26 +132,21 @@ pub(super) struct Calls {
     stragglers: Arc<Semaphore>,
     /// Notified when a call ends.
     ended: Notify,
-    download: Option<Rate>,
-    pace: Mutex<Pace>,
 }
 
 impl Calls {
-    pub(super) fn new(endpoint: Endpoint, members: Members, rng: StdRng, download: Option<u64>) -> Self {
+    pub(super) fn new(endpoint: Endpoint, members: Members, rng: StdRng) -> Self {
         Self {
             endpoint,
             members,
             rng: Mutex::new(rng),
             lanes: Mutex::default(),
             puts: Budget::new(PUT_BYTES),
-            reads: Budget::new(READ_BYTES),
             uplink: Uplink::default(),
             stalled: Notify::new(),
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),
-            pace: Mutex::default(),
-            download: download.map(Rate::new),
         }
     }
 
@@ -189,12 +174,6 @@ impl Calls {
             })
         };
         lanes.entry(node).or_insert_with(lane).clone()
-    }
-
-    /// When the download limit allows a request for `bytes`.
-    pub(super) fn turn(&self, bytes: u64) -> Instant {
-        let (now, wire) = (Instant::now(), (bytes + bytes / HEADERS_PART) as usize);
-        self.download.as_ref().map_or(now, |rate| rate.turn(wire, now))
     }
 
     /// How long a node has been silent after a request, beyond the round trip.
@@ -236,26 +215,22 @@ impl Calls {
     }
 
     pub(super) fn distance(&self, node: &NodeId) -> Distance {
-        match self.round_trip(node) {
-            None => Distance::Unknown,
-            Some(_) if self.is_in_house(node) => Distance::House,
-            Some(time) if time < NEAR => Distance::Near,
-            Some(_) => Distance::Far,
+        match self.is_connected(node) {
+            true if self.is_relayed(node) => Distance::Relayed,
+            true if self.is_in_house(node) => Distance::House,
+            true => Distance::Across,
+            false if self.members.table().way(node) == Way::Relayed => Distance::Relayed,
+            false => Distance::Unknown,
         }
     }
 
-    /// The distances of all nodes that were called.
-    pub(super) fn distances(&self) -> Vec<(NodeId, Distance)> {
-        let nodes: Vec<NodeId> = self.lanes.lock().keys().copied().collect();
-        nodes.into_iter().map(|node| (node, self.distance(&node))).collect()
-    }
-
-    /// Returns once a large answer from another house is silent, or much slower than such answers are. Asking more
-    /// nodes because home lines are slow would only make them slower.
-    pub(super) async fn lags(&self, node: NodeId, bytes: u64, asked: Instant) {
-        let crosses = bytes >= Pace::LARGE && matches!(self.distance(&node), Distance::Near | Distance::Far);
-        while crosses && self.silence(&node) < SILENT && asked.elapsed() < self.pace.lock().slow_after(bytes) {
-            tokio::time::sleep(LOOK).await;
+    /// What the read schedule needs to know about a node.
+    pub(super) fn facts(&self, node: &NodeId) -> NodeFacts {
+        NodeFacts {
+            distance: self.distance(node),
+            round_trip: self.round_trip(node),
+            patience: self.lane(*node).hedge_after(0),
+            is_silent: self.silence(node) >= HEDGE_MIN,
         }
     }
 
@@ -338,9 +313,6 @@ impl Calls {
         tracing::trace!(node = %node.short(), took = ?begun.elapsed(), answered = answer.is_ok(), "a call has ended");
         match &answer {
             Ok((_, bytes)) => {
-                if bytes.len() as u64 >= Pace::LARGE && !self.is_in_house(&node) {
-                    self.pace.lock().count(begun.elapsed(), bytes.len());
-                }
                 let mut latency = lane.latency.lock();
                 latency.count(begun.elapsed(), bytes.len());
                 self.members.answered(node);

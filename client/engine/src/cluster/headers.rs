@@ -88,9 +88,9 @@ impl Cluster {
         let mut nodes: Vec<NodeId> = walk.iter().copied().chain(leaving).collect();
         nodes.retain(|node| everyone || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
-        // Among the likely holders, a connected one answers sooner.
+        // Among the likely holders, a connected one with a fast line answers sooner.
         let homes = self.cache.scheme().map_or(USUAL_HOMES, Scheme::n).min(nodes.len());
-        nodes[..homes].sort_by_key(|node| !self.calls.is_connected(node));
+        nodes[..homes].sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node)));
         let mut nodes = nodes.into_iter();
         let (mut probes, mut hedges) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut more = 1;
@@ -138,7 +138,7 @@ impl Cluster {
         match verify::check(&header, index, &range, &reply, &payload) {
             Ok(()) => {
                 self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
-                self.cache.keep_block(stripe, index, 0, &payload);
+                self.scheduler.keep_first_block(&header, index, payload);
             }
             Err(error) => {
                 tracing::warn!(node = %node.short(), %error, "a node sent a damaged block");

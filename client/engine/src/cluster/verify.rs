@@ -29,7 +29,7 @@ pub(super) fn check(
 }
 
 /// Checks that an answer is about bytes `range` of shard `index`.
-pub(super) fn check_answer(
+fn check_answer(
     index: usize,
     range: &Range<u64>,
     reply: &wire::GetShardReply,

@@ -13,10 +13,19 @@ pub(super) mod traversal;
 
 use std::sync::Arc;
 
+use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::transport::Executor;
 
 use self::fetch::Fetcher;
 use crate::vault::keys::VaultKeys;
+
+/// The bytes that a long job keeps in flight. The read schedule needs to see the stripe after the current one whole.
+pub(super) const WINDOW: u64 = 48 << 20;
+
+/// What a read of so many bytes takes of a window. Nodes send whole blocks.
+pub(super) fn window_cost(bytes: u64) -> u64 {
+    bytes.max(BLOCK_LEN as u64)
+}
 
 /// What the readers of one session share.
 pub(super) struct Shared {

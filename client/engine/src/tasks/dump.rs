@@ -18,7 +18,7 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
 /// Most bytes and files fetched in one batch.
-const TOGETHER: (u64, usize) = (32 << 20, 1024);
+const TOGETHER: (u64, usize) = (1 << 30, 8192);
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

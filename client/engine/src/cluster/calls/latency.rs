@@ -42,30 +42,6 @@ impl Latency {
     }
 }
 
-/// The seconds that a byte of a large answer from another house has taken lately.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Pace(Option<f64>);
-
-impl Pace {
-    /// The line, not the round trip, decides how long so many bytes take.
-    pub(super) const LARGE: u64 = 512 << 10;
-
-    /// The pace until one was measured: 4 Mbit/s.
-    const ASSUMED: f64 = 2e-6;
-
-    /// An answer is slow if it takes this many times as long as is usual.
-    const SLOWER: f64 = 4.0;
-
-    pub(super) fn count(&mut self, elapsed: Duration, bytes: usize) {
-        let pace = elapsed.as_secs_f64() / bytes as f64;
-        self.0 = Some(self.0.map_or(pace, |before| before * 0.75 + pace * 0.25));
-    }
-
-    pub(super) fn slow_after(self, bytes: u64) -> Duration {
-        Duration::from_secs_f64(Self::SLOWER * self.0.unwrap_or(Self::ASSUMED) * bytes as f64)
-    }
-}
-
 /// The transfer time allowed for `bytes`.
 fn transfer(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 * 1_000_000 / SLOW_RATE)

@@ -60,26 +60,14 @@ async fn wrong_bytes_are_never_returned_and_their_holder_is_told() {
 }
 
 #[tokio::test]
-async fn a_proof_that_comes_later_is_the_callers_and_nothing_of_it_is_kept() {
+async fn a_caller_that_verifies_later_gets_no_wrong_bytes_either() {
     let world = World::new(6);
     let (header, data) = stored(&world, "2+2").await;
-    let (homes, range) = (world.homes(&header), 0..data.len() as u64);
-    let later =
-        async |client: &Cluster| client.read_pieces(header.id(), range.clone(), Proof::Later).await.unwrap().join();
-    let client = world.client().await;
-    assert_eq!(later(&client).await, data);
+    let homes = world.homes(&header);
     world.set(homes[0], Fault::WrongBytes);
-    let wrong = later(&client).await;
-    assert!(wrong.len() == data.len() && wrong != data, "as the node gave it");
-    reads_everything(&client, &header, &data).await;
-    assert_eq!(later(&client).await, data, "its damage is known by now");
-    // The same holds for ranges rebuilt from the damaged shard.
     world.kill(homes[1]);
-    let stranger = world.client().await;
-    assert_ne!(later(&stranger).await, data);
-    reads_everything(&stranger, &header, &data).await;
-    assert_eq!(later(&stranger).await, data);
-    assert_eq!(later(&client).await, data);
+    let read = world.client().await.read_pieces(header.id(), 0..data.len() as u64, Proof::Later).await;
+    assert_eq!(read.unwrap().join(), data);
 }
 
 #[tokio::test]

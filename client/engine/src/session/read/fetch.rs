@@ -183,11 +183,6 @@ impl Fetcher {
         self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
     }
 
-    /// Whether a stripe is best read whole: see [`Cluster::is_best_whole`].
-    pub(super) fn is_best_whole(&self, stripe: &StripeId) -> bool {
-        self.cluster.is_best_whole(stripe)
-    }
-
     /// The plaintext of an object. The caller verifies the object's id.
     pub(in crate::session) async fn object(&self, pointer: &Pointer) -> Result<Bytes, VaultError> {
         if let Some(plain) = self.kept(&pointer.hash) {
@@ -202,7 +197,7 @@ impl Fetcher {
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let (at, disk) = (*pointer, self.disk.get());
         let fetch = Box::pin(async move {
-            let stored = self.read(at.stripe, at.range(), Proof::Now).await.map_err(SessionError::from)?.join();
+            let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
             let plain = self.open(at.hash, stored.clone()).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
@@ -227,7 +222,15 @@ impl Fetcher {
     }
 
     /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
-    async fn read(&self, stripe: StripeId, range: Range<u64>, proof: Proof) -> Result<StripeBytes, ReadError> {
+    ///
+    /// Here and below, `lead` is the number of bytes that the caller goes through before it needs these.
+    async fn read(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        proof: Proof,
+        lead: u64,
+    ) -> Result<StripeBytes, ReadError> {
         if let Some(why) = self.failure_of(&stripe) {
             return Err(why);
         }
@@ -238,7 +241,7 @@ impl Fetcher {
         }
         let mut until = Until::default();
         loop {
-            match self.cluster.read_pieces(stripe, range.clone(), proof).await {
+            match self.cluster.read_ahead(stripe, range.clone(), proof, lead).await {
                 Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
                     if !self.outage.has_passed(&mut until).await {
                         self.hopeless().insert(stripe, (why.clone(), Instant::now()), 1);
@@ -299,19 +302,24 @@ impl Fetcher {
 
     /// The plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch. The disk
     /// cache is not read.
-    pub(in crate::session) async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
+    async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
         let slot = self.slot(chunk.id);
         let mut slot = slot.lock().await;
         if let Some(plain) = slot.clone().or_else(|| self.verified(chunk)) {
             return Ok(plain);
         }
-        let plain = self.obtain(chunk).await?;
+        let plain = self.obtain(chunk, 0).await?;
         self.keep_as(chunk.pointer.hash, plain.clone(), Some(chunk.id));
         self.keep_on_disk([(&chunk.id, &plain)], Route::Buffered);
         Ok(slot.insert(plain).clone())
     }
 
-    fn obtain<'a>(&'a self, chunk: &'a ChunkRef) -> BoxFuture<'a, Result<Bytes, SessionError>> {
+    /// The same without caching it, for a job that reads each chunk once.
+    pub(in crate::session) fn obtain<'a>(
+        &'a self,
+        chunk: &'a ChunkRef,
+        lead: u64,
+    ) -> BoxFuture<'a, Result<Bytes, SessionError>> {
         Box::pin(async move {
             let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
             if let Some(plain) = self.kept(&pointer.hash) {
@@ -320,7 +328,7 @@ impl Fetcher {
                 let id = self.executor.run_on(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
                 return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
             }
-            let mut opened = self.chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)]).await?;
+            let mut opened = self.chunks(pointer.stripe, pointer.range(), vec![(chunk.id, pointer)], lead).await?;
             opened.pop().ok_or_else(|| SessionError::Internal("no chunk was opened".into()))
         })
     }
@@ -331,10 +339,11 @@ impl Fetcher {
         stripe: StripeId,
         range: Range<u64>,
         wanted: Vec<(ChunkId, Pointer)>,
+        lead: u64,
     ) -> Result<Vec<Bytes>, SessionError> {
         let start = range.start;
         let wanted: Arc<[_]> = wanted.into();
-        let stored = self.read(stripe, range.clone(), Proof::Later).await?;
+        let stored = self.read(stripe, range.clone(), Proof::Later, lead).await?;
         // Opening verifies every byte, through the cipher's tag and the chunk's id.
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);

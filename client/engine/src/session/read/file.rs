@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::stripe::DATA_LIMIT;
+use potluck_proto::blocks::BLOCK_LEN;
 use tokio::task::JoinHandle;
 
-use super::Shared;
 use super::fetch::cut;
 use super::holes::{ZEROS, ZerosId};
 use super::reader::Reader;
+use super::{Shared, WINDOW, window_cost};
 use crate::os::FileAt;
 use crate::session::SessionError;
 use crate::vault::content::{Piece, Pieces};
@@ -23,10 +23,7 @@ use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
 use crate::vault::seal;
 
-/// A stream's read-ahead limit, in bytes of plaintext buffered or in flight.
-const WINDOW: usize = 48 << 20;
-
-/// Most stored bytes that are read from a stripe at once.
+/// Most bytes that are read and opened at once. The read schedule joins the reads of a stripe.
 pub(super) const GROUP_LIMIT: u64 = 4 << 20;
 
 /// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
@@ -106,7 +103,7 @@ impl Reader {
     }
 }
 
-/// Adjacent chunks of one stripe.
+/// Chunks of one stripe with less than a block between them.
 struct Group {
     stripe: potluck_proto::id::StripeId,
     start: u64,
@@ -118,7 +115,7 @@ struct Group {
 /// An item of the read-ahead queue.
 enum Ahead {
     Here(Bytes),
-    Coming { plain: usize, task: Task },
+    Coming { cost: usize, task: Task },
 }
 
 /// A fetch that is aborted on drop.
@@ -144,7 +141,7 @@ pub struct FileStream {
     /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     reach: u64,
     ahead: VecDeque<Ahead>,
-    /// Bytes of plaintext in `ahead` and `ready`.
+    /// Bytes of memory that `ahead` and `ready` take.
     window: usize,
     window_limit: usize,
     ready: VecDeque<Bytes>,
@@ -163,7 +160,7 @@ impl FileStream {
             reach: 0,
             ahead: VecDeque::new(),
             window: 0,
-            window_limit: WINDOW,
+            window_limit: WINDOW as usize,
             ready: VecDeque::new(),
         }
     }
@@ -226,9 +223,9 @@ impl FileStream {
         match self.ahead.front_mut() {
             None => return Ok(false),
             Some(Ahead::Here(bytes)) => self.ready.push_back(std::mem::take(bytes)),
-            Some(Ahead::Coming { plain, task }) => {
+            Some(Ahead::Coming { cost, task }) => {
                 let chunks = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))??;
-                self.window = self.window - *plain + chunks.iter().map(Bytes::len).sum::<usize>();
+                self.window = self.window - *cost + chunks.iter().map(Bytes::len).sum::<usize>();
                 self.ready.extend(chunks);
             }
         }
@@ -255,8 +252,9 @@ impl FileStream {
             }
             Some(Piece::Chunk { chunk, from, to }) => {
                 let group = self.group(chunk, from, to).await?;
-                self.window += group.plain;
-                self.ahead.push_back(self.begin(group));
+                let cost = group.plain.max(window_cost(group.end - group.start) as usize);
+                self.ahead.push_back(Ahead::Coming { cost, task: self.begin(group) });
+                self.window += cost;
             }
         }
         Ok(())
@@ -298,21 +296,16 @@ impl FileStream {
         let pointer = chunk.pointer.sealed().map_err(crate::vault::VaultError::from)?;
         let Range { start, end } = pointer.range();
         let (stripe, plain) = (pointer.stripe, to - from);
-        let reach = match self.reach {
-            0 => 0,
-            _ if self.reader.shared.fetcher.is_best_whole(&stripe) => DATA_LIMIT as u64,
-            reach => reach,
-        };
         let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
         while let Some(next) = self.piece().await? {
             if let Piece::Chunk { chunk, from, to } = &next
                 && let Ok(pointer) = chunk.pointer.sealed()
                 && pointer.stripe == group.stripe
-                && u64::from(pointer.offset) == group.end
-                && group.end + u64::from(pointer.len) - group.start <= reach
-                && group.plain < self.window_limit
+                && (group.start..group.end + BLOCK_LEN as u64).contains(&pointer.range().start)
+                && pointer.range().end - group.start <= self.reach
+                && group.plain < self.window_limit.min(GROUP_LIMIT as usize)
             {
-                group.end += u64::from(pointer.len);
+                group.end = group.end.max(pointer.range().end);
                 group.plain += to - from;
                 group.chunks.push((chunk.clone(), pointer, *from, *to));
             } else {
@@ -324,14 +317,15 @@ impl FileStream {
         Ok(group)
     }
 
-    fn begin(&self, group: Group) -> Ahead {
-        let (shared, plain) = (self.reader.shared.clone(), group.plain);
+    fn begin(&self, group: Group) -> Task {
+        let shared = self.reader.shared.clone();
+        let lead = self.window as u64;
         let task = tokio::spawn(async move {
             let wanted = group.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
-            let opened = shared.fetcher.chunks(group.stripe, group.start..group.end, wanted).await?;
+            let opened = shared.fetcher.chunks(group.stripe, group.start..group.end, wanted, lead).await?;
             let parts = opened.iter().zip(&group.chunks);
             parts.map(|(plain, (_, _, from, to))| cut(plain, *from, *to)).collect()
         });
-        Ahead::Coming { plain, task: Task(task) }
+        Task(task)
     }
 }

@@ -118,6 +118,11 @@ impl Reader {
         Scan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
     }
 
+    /// See [`tree::Scan::whole`].
+    pub(crate) fn scan_whole(&self, prefix: Bytes) -> Scan<'_> {
+        Scan { reader: self, scan: tree::Scan::whole(&self.shared.keys, &self.root, prefix) }
+    }
+
     /// Reads all names and attributes, and fails if any is unreadable.
     pub async fn read_tree(&self) -> Result<(), SessionError> {
         let mut scan = self.scan(Bytes::new());

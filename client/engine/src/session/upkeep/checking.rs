@@ -20,10 +20,16 @@ use crate::session::read::footprint::Footprint;
 use crate::session::read::portion::Portion;
 use crate::session::read::survey::Survey;
 use crate::session::read::traversal::{Traversal, Visit, all_trees, mark_chunk};
+use crate::session::read::{WINDOW, window_cost};
 use crate::session::{Broken, Journal, Losses, Progress, Reader, Session, SessionError, State};
 
-/// Most concurrent chunk reads.
-const READS: usize = 16;
+/// The chunks that a check is reading.
+#[derive(Default)]
+struct OpenReads {
+    /// Their fingerprints, and those of the chunks that have failed.
+    marks: HashSet<u128>,
+    bytes: u64,
+}
 
 /// The result of a check.
 #[derive(Debug, Default)]
@@ -151,13 +157,12 @@ impl<'a> Check<'a> {
         let [read, stored] = [&b"read"[..], b"stored"].map(|it| self.journal.number(self.journal.name(&[it])));
         checked.read = read.unwrap_or(0);
         Progress::add(&self.progress.bytes_read, stored.unwrap_or(0));
-        // The chunks that are being read, or have failed.
-        let mut open = HashSet::new();
+        let mut open = OpenReads::default();
         loop {
             let met = {
                 let mut next = std::pin::pin!(traversal.next(reader));
                 loop {
-                    // Keep polling the reads: they hold budget that the traversal may need.
+                    // Keep polling the reads: they hold locks that the traversal may need.
                     tokio::select! {
                         biased;
                         Some(done) = reads.next() => self.note(done, &mut open, checked),
@@ -185,16 +190,17 @@ impl<'a> Check<'a> {
                 Visit::Chunk(..) | Visit::Object(_) => continue,
             };
             let (mark, whose) = (mark_chunk(&chunk, 0), traversal.whose().clone());
-            if self.journal.has(self.name_of(mark)) || !open.insert(mark) {
+            if self.journal.has(self.name_of(mark)) || !open.marks.insert(mark) {
                 continue;
             }
-            if reads.len() >= READS
+            open.bytes += window_cost(chunk.pointer.len.into());
+            while open.bytes > WINDOW
                 && let Some(done) = reads.next().await
             {
                 self.note(done, &mut open, checked);
             }
             reads.push(async move {
-                let why = self.session.inner.fetcher.chunk(&chunk).await.err();
+                let why = self.session.inner.fetcher.obtain(&chunk, WINDOW).await.err();
                 (
                     mark,
                     chunk.size,
@@ -213,11 +219,12 @@ impl<'a> Check<'a> {
         self.journal.name(&[b"chunk", &mark.to_le_bytes()])
     }
 
-    fn note(&self, (mark, size, stored, broken): Read, open: &mut HashSet<u128>, checked: &mut Checked) {
+    fn note(&self, (mark, size, stored, broken): Read, open: &mut OpenReads, checked: &mut Checked) {
+        open.bytes -= window_cost(stored.into());
         if let Some(part) = broken {
             return checked.wrong.push(part);
         }
-        open.remove(&mark);
+        open.marks.remove(&mark);
         checked.read += size;
         Progress::add(&self.progress.bytes_read, stored.into());
         self.journal.set(self.name_of(mark), &[]);

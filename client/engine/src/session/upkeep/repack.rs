@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::session::error::is_loss;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{Traversal, Visit, mark_chunk, mark_node};
+use crate::session::read::window_cost;
 use crate::session::write::upload::{Moving, Upload};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{Progress, SessionError};
@@ -22,8 +23,8 @@ use crate::vault::pointer::{PendingPointer, Pointer, StripeRef};
 use crate::vault::tree::{self, NodeCache, Relocated, Root, Subtree};
 use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 
-/// Chunks that are fetched and sealed at once.
-const AHEAD: usize = 32;
+/// Bytes of chunks that are fetched and sealed at once: two stripes.
+const AHEAD: u64 = 32 << 20;
 
 /// Most copies between two checkpoints. They take 25 MB of memory.
 const COPIES: usize = 200_000;
@@ -54,6 +55,7 @@ struct Copier {
     /// Sound stripes that an interrupted run has stored.
     adopted: HashSet<StripeId>,
     under_way: VecDeque<(ChunkRef, Pointer, Moving)>,
+    bytes_under_way: u64,
     /// The old places of all chunks that were copied, and the fingerprints of those that could not be.
     copied: Footprint,
     failed: HashSet<u128>,
@@ -77,16 +79,20 @@ impl Copier {
         }
         match upload.copy_of(&chunk, &self.adopted) {
             Some(copy) => self.note(&chunk, &at, copy, progress),
-            None => self.under_way.push_back((chunk.clone(), at, upload.begin_moving(chunk))),
+            None => {
+                self.bytes_under_way += window_cost(chunk.size);
+                self.under_way.push_back((chunk.clone(), at, upload.begin_moving(chunk)));
+            }
         }
-        self.finish_to(AHEAD - 1, upload, progress).await
+        self.finish_to(AHEAD, upload, progress).await
     }
 
-    /// Packs the oldest chunks until only so many are under way.
-    async fn finish_to(&mut self, most: usize, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
-        while self.under_way.len() > most
+    /// Packs the oldest chunks until only so many bytes are under way.
+    async fn finish_to(&mut self, most: u64, upload: &mut Upload, progress: &Progress) -> Result<(), SessionError> {
+        while self.bytes_under_way > most
             && let Some((chunk, at, moving)) = self.under_way.pop_front()
         {
+            self.bytes_under_way -= window_cost(chunk.size);
             match moving.await.map_err(|error| SessionError::Internal(error.to_string()))? {
                 Ok(sealed) => self.note(&chunk, &at, upload.pack_moved(&sealed, progress).await?, progress),
                 Err(error) => {

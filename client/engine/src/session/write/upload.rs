@@ -28,6 +28,7 @@ use super::recording::{Contents, Recording};
 use super::sealers::{LostStripes, Prepared, Preparer, Sealed, Sealers};
 use crate::cluster::Placed;
 use crate::session::local::catalog::chunks::Index;
+use crate::session::read::WINDOW;
 use crate::session::read::fetch::Source;
 use crate::session::{Progress, SessionError};
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
@@ -391,7 +392,7 @@ impl Upload {
     pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Moving {
         let (destination, sealers) = (self.destination.clone(), self.sealers.clone());
         tokio::spawn(async move {
-            let plain = destination.fetcher.chunk(&chunk).await?;
+            let plain = destination.fetcher.obtain(&chunk, WINDOW).await?;
             let sealed =
                 destination.executor.run(move || sealers.with_sealer(|it| it.seal_chunk(chunk.id, plain))).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))

@@ -38,12 +38,14 @@ pub(super) struct Walker<'k> {
     from: Bytes,
     /// Nodes are fetched ahead only for keys that begin so.
     prefix: Bytes,
+    /// Nothing will be skipped, so two levels of nodes are fetched ahead: about a thousand.
+    reads_all: bool,
 }
 
 impl<'k> Walker<'k> {
     pub(super) fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         let parts = root.iter().map(|subtree| Part::Subtree(None, subtree.clone())).collect();
-        Self { keys, parts, from: prefix.clone(), prefix }
+        Self { keys, parts, from: prefix.clone(), prefix, reads_all: false }
     }
 
     pub(super) fn peek(&self) -> Option<&Part> {
@@ -74,14 +76,29 @@ impl<'k> Walker<'k> {
         }
     }
 
+    /// The children that end within the rest of the walk.
+    fn ahead<'c>(&self, children: &'c [(Bytes, Subtree)]) -> Vec<&'c Subtree> {
+        let ahead = children.iter().filter(|(last, _)| *last >= self.from && last.starts_with(&self.prefix));
+        ahead.map(|(_, child)| child).collect()
+    }
+
     /// Replaces the subtree on top with its items. After an error it stays on top.
     pub(super) async fn open<S: NodeStore>(&mut self, store: &S) -> Result<(), VaultError> {
         let Some(Part::Subtree(_, subtree)) = self.parts.last() else { return Ok(()) };
         let node = Node::load(store, self.keys, subtree).await?;
         let from = &self.from;
         if let Items::Children(children) = &node.items {
-            let ahead = children.iter().filter(|(last, _)| last >= from && last.starts_with(&self.prefix));
-            store.prefetch(&Vec::from_iter(ahead.map(|(_, child)| child.pointer))).await;
+            let children = self.ahead(children);
+            store.prefetch(&Vec::from_iter(children.iter().map(|child| child.pointer))).await;
+            let mut grandchildren = Vec::new();
+            for child in children.iter().filter(|child| self.reads_all && child.height > 0) {
+                // An error shows again when the walk gets there.
+                let Ok(Node { items: Items::Children(below), .. }) = Node::load(store, self.keys, child).await else {
+                    break;
+                };
+                grandchildren.extend(self.ahead(&below).iter().map(|grandchild| grandchild.pointer));
+            }
+            store.prefetch(&grandchildren).await;
         }
         self.parts.pop();
         match node.items {
@@ -157,6 +174,11 @@ impl<'k> Scan<'k> {
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         Self { walker: Walker::new(keys, root, prefix) }
+    }
+
+    /// The same for a caller that will read all those entries. It waits less often, as it fetches further ahead.
+    pub(crate) fn whole(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
+        Self { walker: Walker { reads_all: true, ..Walker::new(keys, root, prefix) } }
     }
 
     /// The next entry; `None` at the end. May be retried after an error.

@@ -23,7 +23,7 @@ use crate::vault::pointer::Pointer;
 
 /// Most bytes in one read of several objects, and most such reads of one batch in flight.
 const RUN: u64 = 1 << 20;
-const RUNS: usize = 8;
+const RUNS: usize = 32;
 
 /// Where a reader gets tree nodes and chunk lists.
 #[derive(Clone, Default)]
@@ -99,7 +99,7 @@ impl Fetcher {
                     return Ok(plain);
                 }
             }
-            let stored = self.read(at.stripe, at.range(), Proof::Now).await.map_err(SessionError::from)?.join();
+            let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
             let plain = self.open(at.hash, stored.clone()).await?;
             self.enter(source, vec![(*at, stored, plain.clone())]).await;
             Ok(plain)
@@ -150,7 +150,7 @@ impl Fetcher {
         if start >= BLOCK_LEN as u64 && self.failure_of(&stripe).is_none() {
             self.cluster.header(stripe).await.ok()?;
         }
-        let (bytes, mut objects) = (self.read(stripe, start..end, Proof::Now).await.ok()?, Vec::new());
+        let (bytes, mut objects) = (self.read(stripe, start..end, Proof::Now, 0).await.ok()?, Vec::new());
         for at in run {
             let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;
             objects.extend(self.open(at.hash, stored.clone()).await.ok().map(|plain| (at, stored, plain)));

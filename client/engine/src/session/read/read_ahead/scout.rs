@@ -15,13 +15,11 @@ use super::run::{Run, SLACK};
 use crate::session::local::disk_cache::Route;
 use crate::session::read::fetch::Slot;
 use crate::session::read::file::{FileReader, GROUP_LIMIT};
+use crate::session::read::window_cost;
 use crate::vault::pointer::Pointer;
 
 /// Most bytes that all scouts of a session hold or fetch.
 const BUDGET: u64 = 64 << 20;
-
-/// A chunk counts at least this many bytes, since nodes send whole blocks.
-const LEAST_COST: u64 = 64 << 10;
 
 /// A scout gives its memory back when its reader has rested this long.
 const IDLE: Duration = Duration::from_secs(10);
@@ -97,8 +95,9 @@ impl Scout {
         self.next = self.next.max(run.end);
         while self.next < self.file.size().min(run.end.saturating_add(window)) {
             let mut group = Vec::new();
+            let lead = self.next - run.end;
             let goes_on = self.claim(&mut group, window).await.is_some();
-            self.fetch(group, if run.is_long() { Route::Direct } else { Route::Buffered });
+            self.fetch(group, lead, if run.is_long() { Route::Direct } else { Route::Buffered });
             if !goes_on {
                 return;
             }
@@ -108,7 +107,7 @@ impl Scout {
     /// Claims the next chunks, as far as they are adjacent in one stripe. `None` without memory or the chunk list.
     async fn claim(&mut self, group: &mut Vec<Claim>, window: u64) -> Option<()> {
         let (shared, first) = (self.file.shared(), self.next);
-        let mut reach = GROUP_LIMIT.min(window / 2);
+        let reach = GROUP_LIMIT.min(window / 2);
         while self.next < self.file.size() && self.next - first <= reach {
             let (start, chunk) = self.file.chunk_at(self.next).await.ok()?;
             let (pointer, end) = (chunk.pointer.sealed().ok()?, start.saturating_add(chunk.size));
@@ -120,10 +119,7 @@ impl Scout {
                 self.next = end;
                 break;
             }
-            if group.is_empty() && shared.fetcher.is_best_whole(&pointer.stripe) {
-                reach = window;
-            }
-            let cost = u32::try_from(chunk.size.max(LEAST_COST)).ok()?;
+            let cost = u32::try_from(window_cost(chunk.size)).ok()?;
             let share = Arc::new(shared.ahead.bytes.clone().try_acquire_many_owned(cost).ok()?);
             let slot = shared.fetcher.slot(chunk.id);
             self.held.push_back((end, slot.clone(), share.clone()));
@@ -136,13 +132,13 @@ impl Scout {
         Some(())
     }
 
-    fn fetch(&mut self, group: Vec<Claim>, route: Route) {
+    fn fetch(&mut self, group: Vec<Claim>, lead: u64, route: Route) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let (stripe, range) = (first.pointer.stripe, first.pointer.range().start..last.pointer.range().end);
         let shared = self.file.shared().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();
-            let opened = shared.fetcher.chunks(stripe, range, wanted).await.unwrap_or_default();
+            let opened = shared.fetcher.chunks(stripe, range, wanted, lead).await.unwrap_or_default();
             shared.fetcher.keep_on_disk(group.iter().map(|claim| &claim.id).zip(&opened), route);
             for (mut claim, plain) in group.into_iter().zip(opened) {
                 *claim.slot = Some(plain);

@@ -1,0 +1,213 @@
+//! Carries out the read schedule's plans. One task does that while reads wait, so a caller that pauses blocks no line.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::StreamExt;
+use potluck_proto::id::NodeId;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::sync::Mutex;
+use tokio::sync::{Notify, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, timeout};
+
+use crate::cluster::schedule::{
+    CallId, Circle, ReadAction, ReadSchedule, SHORT_READ, Segment, ShardRequest, StripeLayout, Ticket, TooFewShards,
+    WantedRange,
+};
+use crate::cluster::{Cluster, ReadError};
+
+/// The schedule of one client, with the callers that wait for it.
+pub(in crate::cluster) struct Scheduler {
+    state: Mutex<SchedulerState>,
+    changed: Notify,
+    /// The schedule's times count from here.
+    origin: Instant,
+}
+
+struct SchedulerState {
+    schedule: ReadSchedule,
+    waiting: BTreeMap<Ticket, Waiter>,
+    has_driver: bool,
+}
+
+struct Waiter {
+    header: SignedHeader,
+    result: oneshot::Sender<Result<Vec<Segment>, TooFewShards>>,
+}
+
+impl Scheduler {
+    /// `download_limit` is in bytes per second.
+    pub(in crate::cluster) fn new(download_limit: Option<u64>) -> Self {
+        let schedule = ReadSchedule::new(download_limit);
+        let state = Mutex::new(SchedulerState { schedule, waiting: BTreeMap::new(), has_driver: false });
+        Self { state, changed: Notify::new(), origin: Instant::now() }
+    }
+
+    /// See [`ReadSchedule::ticket`].
+    pub(super) fn ticket(&self, lead: u64) -> Ticket {
+        self.state.lock().schedule.ticket(lead)
+    }
+
+    /// See [`ReadSchedule::keep_first_block`].
+    pub(in crate::cluster) fn keep_first_block(&self, header: &SignedHeader, index: usize, bytes: Bytes) {
+        self.state.lock().schedule.keep_first_block(header.id(), header.scheme.k(), index, bytes);
+    }
+
+    /// See [`ReadSchedule::block_delay`].
+    pub(in crate::cluster) fn block_delay(&self, node: &NodeId) -> Duration {
+        self.state.lock().schedule.block_delay(node, self.origin.elapsed())
+    }
+
+    fn tell(&self, event: impl FnOnce(&mut ReadSchedule, Duration)) {
+        event(&mut self.state.lock().schedule, self.origin.elapsed());
+        self.changed.notify_one();
+    }
+}
+
+/// Withdraws a read if its caller is dropped.
+struct WithdrawOnDrop<'a>(&'a Scheduler, Ticket);
+
+impl Drop for WithdrawOnDrop<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        if state.waiting.remove(&self.1).is_some() {
+            state.schedule.withdraw(self.1);
+            self.0.changed.notify_one();
+        }
+    }
+}
+
+impl Cluster {
+    /// Makes one attempt to get the bytes from which a range of a stripe's data follows.
+    pub(super) async fn gather(
+        &self,
+        ticket: Ticket,
+        header: &SignedHeader,
+        range: Range<u64>,
+        is_retry: bool,
+    ) -> Result<Vec<Segment>, ReadError> {
+        let stripe = header.id();
+        let layout = StripeLayout {
+            scheme: header.scheme,
+            shard_len: header.shard_len.into(),
+            data_len: header.data_len.into(),
+        };
+        let is_long = range.end - range.start > SHORT_READ;
+        let (result, finished) = oneshot::channel();
+        let needs_driver = {
+            let mut state = self.scheduler.state.lock();
+            if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range }) {
+                return Ok(segments);
+            }
+            if is_retry {
+                state.schedule.start_over(&stripe);
+            }
+            let holders = self.likely_holders(header);
+            if is_long {
+                self.approach_holders(&holders);
+            }
+            state.schedule.suggest(&stripe, holders);
+            state.waiting.insert(ticket, Waiter { header: header.clone(), result });
+            !std::mem::replace(&mut state.has_driver, true)
+        };
+        let _withdraw = WithdrawOnDrop(&self.scheduler, ticket);
+        if needs_driver {
+            let driver =
+                Driver { cluster: self.clone(), tasks: JoinSet::new(), calls: BTreeMap::new(), is_done: false };
+            tokio::spawn(driver.run());
+        } else {
+            self.scheduler.changed.notify_one();
+        }
+        let finished = finished.await.map_err(|_| ReadError::Internal("the read scheduler has stopped".into()))?;
+        finished.map_err(|few| ReadError::Unreadable { stripe, needed: header.scheme.k(), reachable: few.reachable })
+    }
+
+    async fn run_request(self, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
+        let answer = self.fetch_shard(&header, &request).await;
+        self.scheduler.tell(|schedule, now| schedule.answered(call, answer, now));
+        call
+    }
+
+    async fn run_search(self, call: CallId, header: SignedHeader, circle: Circle) -> CallId {
+        let mut answers = self.search(&header, circle);
+        while let Some(holders) = answers.next().await {
+            self.scheduler.tell(|schedule, _| schedule.suggest(&header.id(), holders));
+        }
+        self.scheduler.tell(|schedule, _| schedule.search_ended(call));
+        call
+    }
+}
+
+struct Driver {
+    cluster: Cluster,
+    tasks: JoinSet<CallId>,
+    calls: BTreeMap<CallId, AbortHandle>,
+    /// It has ended because no read waits.
+    is_done: bool,
+}
+
+impl Driver {
+    async fn run(mut self) {
+        let scheduler = self.cluster.scheduler.clone();
+        loop {
+            while let Some(ended) = self.tasks.try_join_next() {
+                match ended {
+                    Ok(call) => _ = self.calls.remove(&call),
+                    Err(error) if error.is_panic() => return,
+                    Err(_) => {}
+                }
+            }
+            self.step(&mut scheduler.state.lock());
+            if self.is_done {
+                return;
+            }
+            // Both an event and the passing of time call for a new plan.
+            let _ = timeout(ReadSchedule::INTERVAL, scheduler.changed.notified()).await;
+        }
+    }
+
+    fn step(&mut self, state: &mut SchedulerState) {
+        let cluster = &self.cluster;
+        for action in state.schedule.plan(cluster.scheduler.origin.elapsed(), &|node| cluster.calls.facts(node)) {
+            match action {
+                ReadAction::Fetch(call, ticket, request) => {
+                    tracing::trace!(call, ?request, "fetching");
+                    let header = state.waiting[&ticket].header.clone();
+                    self.calls.insert(call, self.tasks.spawn(cluster.clone().run_request(call, header, request)));
+                }
+                ReadAction::Search(call, ticket, circle) => {
+                    let header = state.waiting[&ticket].header.clone();
+                    tracing::trace!(call, stripe = %header.id().short(), ?circle, "searching");
+                    self.calls.insert(call, self.tasks.spawn(cluster.clone().run_search(call, header, circle)));
+                }
+                ReadAction::Cancel(call) => {
+                    tracing::trace!(call, "cancelled");
+                    self.calls.remove(&call).inspect(AbortHandle::abort);
+                }
+                ReadAction::Finish(ticket, result) => {
+                    if let Some(waiter) = state.waiting.remove(&ticket) {
+                        // The caller may be going away at this moment.
+                        let _ = waiter.result.send(result);
+                    }
+                }
+            }
+        }
+        self.is_done = state.waiting.is_empty();
+        state.has_driver = !self.is_done;
+    }
+}
+
+impl Drop for Driver {
+    /// After a panic or the end of its runtime, the reads fail instead of waiting for ever.
+    fn drop(&mut self) {
+        if !self.is_done {
+            let mut state = self.cluster.scheduler.state.lock();
+            state.schedule.clear();
+            state.waiting.clear();
+            state.has_driver = false;
+        }
+    }
+}

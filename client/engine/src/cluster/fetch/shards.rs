@@ -1,0 +1,137 @@
+//! Finds the holders of a stripe's shards, and fetches a verified range from one of them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::transport::CallError;
+use potluck_proto::wire::{self, reply, request};
+
+use crate::cluster::headers::SEARCHES;
+use crate::cluster::members::View;
+use crate::cluster::schedule::{Circle, Distance, Failure, ShardRequest};
+use crate::cluster::{Cluster, verify};
+
+/// Timeout for a shard range, excluding transfer time.
+const DEADLINE: Duration = Duration::from_secs(15);
+
+/// A transfer may always be as slow as this, in bytes per second.
+const SLOW_RATE: u64 = 128 << 10;
+
+/// A transfer may take this many times as long as predicted, up to a limit.
+const SLOWER: u32 = 4;
+const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
+
+/// Timeout for a holder's check of a shard that arrived damaged.
+const REPORT_DEADLINE: Duration = Duration::from_secs(30);
+
+impl Cluster {
+    /// The known holders and the homes of a stripe, each with the index of its shard. Omits nodes that are unreachable
+    /// or have sent the shard damaged.
+    pub(super) fn likely_holders(&self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
+        let known = self.cache.known(&header.id());
+        let view = self.members().view();
+        let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
+        let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
+        // After a change of the ring, a home often has another shard than its place suggests.
+        let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
+        let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
+        let is_there = |node: &NodeId| view.up.contains(node) && !self.calls.is_unreached(node);
+        seen.chain(guessed).filter(|holder| is_there(&holder.1) && !known.damaged.contains(holder)).collect()
+    }
+
+    /// Connects to holders whose distance is unknown. The schedule would otherwise keep to those that it knows.
+    pub(super) fn approach_holders(&self, holders: &[(usize, NodeId)]) {
+        for (_, node) in holders.iter().filter(|(_, node)| self.calls.distance(node) == Distance::Unknown) {
+            self.members().peer(node).inspect(|peer| self.calls.approach(peer));
+        }
+    }
+
+    /// Asks the nodes of a circle, in walk order, which shards they hold. Each item has the shards of one node.
+    pub(super) fn search<'a>(
+        &'a self,
+        header: &'a SignedHeader,
+        circle: Circle,
+    ) -> BoxStream<'a, Vec<(usize, NodeId)>> {
+        let stripe = header.id();
+        let ask = move |node| async move {
+            let holding = self.have(node, stripe).await.unwrap_or_default();
+            let holds = |index: &usize| holding.live.iter().chain(&holding.trash).any(|held| *held as usize == *index);
+            let mut found = Vec::from_iter((0..header.scheme.n()).filter(holds).map(|index| (index, node)));
+            self.cache.note(&stripe, |known| {
+                found.retain(|holder| circle == Circle::All || !known.damaged.contains(holder));
+                for (index, _) in found.iter().filter(|(index, _)| holding.live.contains(&(*index as u32))) {
+                    known.holders.entry(*index).or_default().insert(node);
+                }
+            });
+            found
+        };
+        stream::iter(circle_nodes(&self.members().view(), header, circle)).map(ask).buffer_unordered(SEARCHES).boxed()
+    }
+
+    /// Fetches a shard range from a node, and verifies it.
+    pub(super) async fn fetch_shard(&self, header: &SignedHeader, request: &ShardRequest) -> Result<Bytes, Failure> {
+        let ShardRequest { stripe, index, node, range, expected } = request.clone();
+        let length = request.bytes();
+        let id = Bytes::copy_from_slice(stripe.as_bytes());
+        let call =
+            wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
+        let deadline = DEADLINE + Duration::from_secs(length / SLOW_RATE) + LONGEST_TRANSFER.min(SLOWER * expected);
+        let checked = match self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
+            Ok((reply::Kind::GetShard(reply), payload)) => {
+                let header = header.clone();
+                let check = move || verify::check(&header, index, &range, &reply, &payload).map(|()| payload);
+                let checked = self.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
+                checked.map_err(|mismatch| mismatch.to_string())
+            }
+            Ok(_) => Err("not an answer to a get".into()),
+            Err(error) => {
+                tracing::debug!(stripe = %stripe.short(), index, node = %node.short(), %error, "no shard");
+                if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
+                    return Err(Failure::Away);
+                }
+                self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().remove(&node));
+                return Err(Failure::Refused);
+            }
+        };
+        match &checked {
+            Ok(_) => self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node)),
+            Err(why) => self.damaged(stripe, index, node, why),
+        }
+        checked.map_err(|_| Failure::Refused)
+    }
+
+    /// Records that a node sent a damaged shard, and tells the node.
+    fn damaged(&self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
+        tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
+        self.cache.note(&stripe, |known| {
+            known.damaged.insert((index, node));
+            if let Some(holders) = known.holders.get_mut(&index) {
+                holders.remove(&node);
+            }
+        });
+        self.report_damage(node, stripe, index);
+    }
+
+    /// Asks a node to check a shard that arrived damaged. Nodes serve clients without verifying the bytes.
+    pub(in crate::cluster) fn report_damage(&self, node: NodeId, stripe: StripeId, index: usize) {
+        let check = wire::CheckShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: index as u32 };
+        self.calls.report(node, request::Kind::CheckShard(check), REPORT_DEADLINE);
+    }
+}
+
+/// The nodes that a search asks, nearest on the walk first.
+fn circle_nodes(view: &View, header: &SignedHeader, circle: Circle) -> Vec<NodeId> {
+    let walk = view.ring.walk_stripe(&header.id(), header.scheme);
+    let near = 2 * header.scheme.n();
+    let up = |node: &NodeId| view.up.contains(node);
+    match circle {
+        Circle::Walk => walk.among(&view.ring.present(up)).take(near),
+        Circle::Up | Circle::All => {
+            let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
+            walk.iter().chain(leaving).filter(|node| circle == Circle::All || up(node)).collect()
+        }
+    }
+}

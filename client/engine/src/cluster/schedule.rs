@@ -1,0 +1,348 @@
+//! Decides which node is asked for which bytes, for all reads of a session together. Sends nothing, and has no clock.
+//!
+//! Reads of one stripe share its [rows](rows), so neighbouring files make whole columns, for which any k shards will
+//! do. A row that was only partly read is kept for a while, so no block crosses a line twice. After each event the
+//! [plan](planning) is made anew, and a node gets a request only when its line is about to fall idle.
+
+mod choice;
+mod holders;
+mod planning;
+mod rows;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::schedule::LineEstimate;
+
+pub(super) use self::choice::Distance;
+pub(super) use self::holders::Circle;
+use self::holders::Holders;
+use self::rows::{ROW_LEN, Row, ShardPiece, overlap, rows_of};
+pub(super) use self::rows::{Segment, StripeLayout};
+use crate::lru::Lru;
+
+/// Most bytes of rows that no read waits for. It is more than a stripe, as its last read needs the rows of its first.
+const SPARE_BYTES: usize = 24 << 20;
+
+/// What a spare row costs beside its bytes.
+const ROW_OVERHEAD: usize = 512;
+
+/// The rows of a read of up to so many bytes are always kept. Such reads are of small objects, which share blocks.
+pub(super) const SHORT_READ: u64 = 4 * ROW_LEN;
+
+/// Names a read. Reads are served in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    /// The session's count of delivered bytes at which the caller will need the read.
+    needed_at: u64,
+    number: u64,
+}
+
+/// Names a request or a search.
+pub(super) type CallId = u64;
+
+/// A read, as its caller describes it.
+pub(super) struct WantedRange {
+    pub(super) stripe: StripeId,
+    pub(super) layout: StripeLayout,
+    /// Bytes of the stripe's data; not empty.
+    pub(super) range: Range<u64>,
+}
+
+/// What the transport knows about a node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NodeFacts {
+    pub(super) distance: Distance,
+    pub(super) round_trip: Option<Duration>,
+    /// The longest time that the node usually takes for a short answer.
+    pub(super) patience: Duration,
+    /// The node leaves packets unanswered.
+    pub(super) is_silent: bool,
+}
+
+/// How a request failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The node is unreachable, or has not answered in time.
+    Away,
+    /// The node has answered, but not with the shard.
+    Refused,
+}
+
+/// A request for whole blocks of a shard.
+#[derive(Debug, Clone)]
+pub(super) struct ShardRequest {
+    pub(super) stripe: StripeId,
+    pub(super) index: usize,
+    pub(super) node: NodeId,
+    pub(super) range: Range<u64>,
+    /// How long the answer should take.
+    pub(super) expected: Duration,
+}
+
+impl ShardRequest {
+    pub(super) fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+}
+
+/// A read has no node left to ask.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct TooFewShards {
+    pub(super) reachable: usize,
+}
+
+/// What the driver has to do. A ticket in a call is that of a read which needs the call.
+#[derive(Debug)]
+pub(super) enum ReadAction {
+    Fetch(CallId, Ticket, ShardRequest),
+    /// Ask the nodes in this circle which shards they hold.
+    Search(CallId, Ticket, Circle),
+    Cancel(CallId),
+    Finish(Ticket, Result<Vec<Segment>, TooFewShards>),
+}
+
+#[derive(Debug)]
+struct PendingRead {
+    stripe: StripeId,
+    /// Ranges of data shards, in order.
+    parts: Vec<(usize, Range<u64>)>,
+}
+
+#[derive(Debug)]
+struct SentRequest {
+    request: ShardRequest,
+    /// When another holder is asked too; `None` once that time has come.
+    late_at: Option<Duration>,
+}
+
+/// A stripe for which reads wait.
+#[derive(Debug)]
+struct OpenStripe {
+    layout: StripeLayout,
+    holders: Holders,
+    /// Only the rows that those reads touch.
+    rows: BTreeMap<u64, Row>,
+    /// All data shards are in this house, so fetching a block again costs less than keeping it.
+    is_local: bool,
+}
+
+impl OpenStripe {
+    fn gives(&self, read: &PendingRead) -> bool {
+        let k = self.layout.scheme.k();
+        read.parts.iter().all(|(index, part)| self.rows.range(rows_of(part)).all(|(_, row)| row.gives(*index, k)))
+    }
+
+    fn segments(&self, read: &PendingRead) -> Vec<Segment> {
+        let mut segments = Vec::new();
+        for (index, part) in &read.parts {
+            let mut at = part.start;
+            while at < part.end {
+                let (segment, end) = self.rows[&(at / ROW_LEN)].segment(*index, at..part.end);
+                segments.push(segment);
+                at = end;
+            }
+        }
+        segments
+    }
+
+    fn stop_counting_on(&mut self, request: &ShardRequest) {
+        for (_, row) in self.rows.range_mut(rows_of(&request.range)) {
+            row.coming &= !(1 << request.index);
+        }
+    }
+}
+
+/// All reads that wait, and all calls that were made for them. Callers bound their reads by their windows.
+#[derive(Debug)]
+pub(super) struct ReadSchedule {
+    reads: BTreeMap<Ticket, PendingRead>,
+    stripes: BTreeMap<StripeId, OpenStripe>,
+    requests: BTreeMap<CallId, SentRequest>,
+    searches: BTreeMap<CallId, StripeId>,
+    /// Only holders get one, so the member table bounds their number.
+    lines: BTreeMap<NodeId, LineEstimate>,
+    spare: Lru<(StripeId, u64), Row>,
+    /// Most bytes fetched per second, and the time up to which that allowance is spent.
+    download_limit: Option<u64>,
+    spent_until: Duration,
+    /// The bytes of all finished reads.
+    delivered: u64,
+    /// Numbers tickets, calls and plans.
+    counter: u64,
+    actions: Vec<ReadAction>,
+}
+
+impl ReadSchedule {
+    pub(super) fn new(download_limit: Option<u64>) -> Self {
+        Self {
+            reads: BTreeMap::new(),
+            stripes: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            searches: BTreeMap::new(),
+            lines: BTreeMap::new(),
+            spare: Lru::new(SPARE_BYTES),
+            download_limit: download_limit.map(|limit| limit.max(1)),
+            spent_until: Duration::ZERO,
+            delivered: 0,
+            counter: 0,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Forgets all reads, calls and measurements.
+    pub(super) fn clear(&mut self) {
+        *self = Self { counter: self.counter, ..Self::new(self.download_limit) };
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    /// A place in the order, for a caller that has `lead` bytes to go through before it needs this read. So a read that
+    /// somebody waits for passes the read-ahead of others, but cannot starve it.
+    pub(super) fn ticket(&mut self, lead: u64) -> Ticket {
+        Ticket { needed_at: self.delivered.saturating_add(lead), number: self.next_number() }
+    }
+
+    /// Adds a read. Returns its result if that is here already. Otherwise [`Self::suggest`] comes next.
+    pub(super) fn add(&mut self, ticket: Ticket, wanted: &WantedRange) -> Option<Vec<Segment>> {
+        let read = PendingRead { stripe: wanted.stripe, parts: wanted.layout.parts(&wanted.range) };
+        let stripe = self.stripes.entry(wanted.stripe).or_insert_with(|| OpenStripe {
+            layout: wanted.layout,
+            holders: Holders::default(),
+            rows: BTreeMap::new(),
+            is_local: false,
+        });
+        for (index, part) in &read.parts {
+            for number in rows_of(part) {
+                let kept = || self.spare.remove(&(wanted.stripe, number)).unwrap_or_default();
+                stripe.rows.entry(number).or_insert_with(kept).wanted.push(*index);
+            }
+        }
+        let segments = stripe.gives(&read).then(|| stripe.segments(&read));
+        match segments {
+            Some(_) => self.release(&read, true),
+            None => _ = self.reads.insert(ticket, read),
+        }
+        segments
+    }
+
+    /// Names holders of a stripe that is being read, each with the index of its shard.
+    pub(super) fn suggest(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
+        let Some(stripe) = self.stripes.get_mut(stripe) else { return };
+        for (index, node) in holders.into_iter().filter(|(index, _)| *index < stripe.layout.scheme.n()) {
+            stripe.holders.add(index, node);
+        }
+    }
+
+    /// Forgets which holders of a stripe have failed, and lets its search reach absent nodes too.
+    pub(super) fn start_over(&mut self, stripe: &StripeId) {
+        if let Some(stripe) = self.stripes.get_mut(stripe) {
+            stripe.holders.start_over();
+        }
+    }
+
+    /// Drops a read whose caller has gone.
+    pub(super) fn withdraw(&mut self, ticket: Ticket) {
+        if let Some(read) = self.reads.remove(&ticket) {
+            self.release(&read, false);
+        }
+    }
+
+    /// Keeps the verified first block of a shard, which has come with the stripe's header.
+    pub(super) fn keep_first_block(&mut self, stripe: StripeId, k: usize, index: usize, bytes: Bytes) {
+        let span = 0..bytes.len() as u64;
+        let mut row = self.spare.remove(&(stripe, 0)).unwrap_or_default();
+        row.put(ShardPiece { index, start: 0, bytes, is_detached: false }, k);
+        let cost = row.detach(&span) + ROW_OVERHEAD;
+        self.spare.insert((stripe, 0), row, cost);
+    }
+
+    /// How long a node would take to send one more block.
+    pub(super) fn block_delay(&self, node: &NodeId, now: Duration) -> Duration {
+        self.lines.get(node).copied().unwrap_or_default().delivers_in(ROW_LEN, now)
+    }
+
+    /// Takes in the verified bytes of a request, or its failure.
+    pub(super) fn answered(&mut self, call: CallId, answer: Result<Bytes, Failure>, now: Duration) {
+        let Some(request) = self.end_request(call, answer.is_ok(), now) else { return };
+        let Some(stripe) = self.stripes.get_mut(&request.stripe) else { return };
+        match answer {
+            Ok(bytes) => {
+                let piece = ShardPiece { index: request.index, start: request.range.start, bytes, is_detached: false };
+                for (_, row) in stripe.rows.range_mut(rows_of(&request.range)) {
+                    row.put(piece.clone(), stripe.layout.scheme.k());
+                }
+                self.finish_reads(request.stripe);
+            }
+            Err(Failure::Refused) => stripe.holders.refused(request.index, request.node),
+            Err(Failure::Away) => self.stripes.values_mut().for_each(|it| it.holders.went_away(request.node)),
+        }
+    }
+
+    pub(super) fn search_ended(&mut self, call: CallId) {
+        if let Some(stripe) = self.searches.remove(&call).and_then(|stripe| self.stripes.get_mut(&stripe)) {
+            stripe.holders.search_ended();
+        }
+    }
+
+    fn end_request(&mut self, call: CallId, has_delivered: bool, now: Duration) -> Option<ShardRequest> {
+        let SentRequest { request, late_at } = self.requests.remove(&call)?;
+        let line = self.lines.entry(request.node).or_default();
+        if has_delivered {
+            line.delivered(request.bytes(), now);
+        } else {
+            line.abandoned(request.bytes(), now);
+        }
+        if let Some(stripe) = self.stripes.get_mut(&request.stripe).filter(|_| late_at.is_some()) {
+            stripe.stop_counting_on(&request);
+        }
+        Some(request)
+    }
+
+    fn finish_reads(&mut self, id: StripeId) {
+        let stripe = &self.stripes[&id];
+        let complete = self.reads.extract_if(.., |_, read| read.stripe == id && stripe.gives(read));
+        for (ticket, read) in Vec::from_iter(complete) {
+            self.actions.push(ReadAction::Finish(ticket, Ok(self.stripes[&id].segments(&read))));
+            self.release(&read, true);
+        }
+    }
+
+    /// Lets go of a read's rows. Those that a later read may need become spare.
+    fn release(&mut self, read: &PendingRead, was_served: bool) {
+        let Some(stripe) = self.stripes.get_mut(&read.stripe) else { return };
+        let bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();
+        self.delivered += if was_served { bytes } else { 0 };
+        for (index, part) in &read.parts {
+            let unwanted = stripe.rows.extract_if(rows_of(part), |number, row| {
+                if let Some(place) = row.wanted.iter().position(|wanted| wanted == index) {
+                    row.wanted.swap_remove(place);
+                }
+                row.served += if was_served { overlap(part, &stripe.layout.span(&(*number..number + 1))) } else { 0 };
+                row.wanted.is_empty()
+            });
+            for (number, mut row) in unwanted {
+                let has_unread_data = !stripe.is_local && row.served < stripe.layout.data_in(number);
+                if row.here != 0 && (bytes <= SHORT_READ || has_unread_data) {
+                    row.coming = 0;
+                    let cost = row.detach(&stripe.layout.span(&(number..number + 1))) + ROW_OVERHEAD;
+                    self.spare.insert((read.stripe, number), row, cost);
+                }
+            }
+        }
+        if stripe.rows.is_empty() {
+            self.stripes.remove(&read.stripe);
+            let searches = self.searches.extract_if(.., |_, stripe| *stripe == read.stripe);
+            self.actions.extend(searches.map(|(call, _)| ReadAction::Cancel(call)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
