@@ -7,14 +7,12 @@ use super::base::{SNAPSHOTS, Stop};
 use super::inodes::{Link, ROOT};
 use super::{Held, View};
 use crate::session::Span;
+use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MIN};
 use crate::volume::VolumeError;
 use crate::volume::staging::{Data, Draft, Edit, Fill, Origin};
 
 /// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
-
-/// The first reader of a file with this many bytes most likely copies or plays it.
-const STREAMED_FROM: u64 = 64 << 20;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,21 +38,25 @@ pub struct Allocation {
 impl View {
     /// Holds a file's content until [`View::close`], whatever other devices do.
     ///
-    /// Returns whether the handle is a *stream*: its bytes pass only once, so the kernel would cache them in vain.
+    /// Returns whether the handle is a *stream*: the kernel should neither cache its bytes nor read ahead. Most
+    /// files are read once, or only at their start, and the kernel's read-ahead would then fetch a second chunk.
     pub fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
         let (key, draft) = self.resolve(ino)?;
         let is_past = self.is_past(ino, key.as_deref());
         if access != Access::Reads && (is_past || self.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
-        let is_first = self.inodes.get(ino).is_some_and(|inode| !std::mem::replace(&mut inode.was_opened, true));
-        let is_copied = is_first && access == Access::Reads && draft.size >= STREAMED_FROM;
+        let is_unused = self.inodes.get(ino).is_some_and(|inode| {
+            inode.was_used |= access != Access::Reads;
+            !inode.was_used
+        });
+        let is_stream = is_unused && draft.size > CHUNK_MIN as u64;
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
         let held =
             self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled: access == Access::Fills });
         held.handles += 1;
-        Ok(is_copied || held.is_filled)
+        Ok(is_stream || held.is_filled)
     }
 
     pub(in crate::volume) fn close(&mut self, ino: u64) {
@@ -77,6 +79,9 @@ impl View {
         range: Range<u64>,
     ) -> Result<(Vec<Span<Data>>, Arc<Origin>), Stop> {
         let (_, draft) = self.resolve(ino)?;
+        if let Some(inode) = self.inodes.get(ino) {
+            inode.was_used |= range.end > CHUNK_FIRST as u64;
+        }
         Ok((draft.spans(range), draft.origin.clone()))
     }
 

@@ -60,7 +60,8 @@ pub(super) struct Inode {
     /// The content that the kernel's pages belong to. Other content gets another inode.
     pub(super) version: Version,
     pub(super) link: Link,
-    pub(super) was_opened: bool,
+    /// The file was opened for writing, or read beyond its first chunk.
+    pub(super) was_used: bool,
     /// At its maximum it counts no more, and the inode stays.
     lookups: u32,
 }
@@ -132,7 +133,7 @@ impl Inodes {
             number += 1;
         }
         let none = Name::Short(0, [0; SHORT]);
-        let inode = Inode { parent, name: none, version, link: Link::Removed, was_opened: false, lookups: 1 };
+        let inode = Inode { parent, name: none, version, link: Link::Removed, was_used: false, lookups: 1 };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
         number
