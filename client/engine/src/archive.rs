@@ -19,6 +19,7 @@ mod put;
 mod report;
 mod restore;
 mod secrets;
+mod syncer;
 #[doc(hidden)]
 pub mod temporary;
 mod unlisted;

@@ -123,7 +123,7 @@ pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 

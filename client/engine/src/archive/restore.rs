@@ -1,13 +1,16 @@
 //! Brings files from a vault onto this machine.
 //!
-//! A file is written under a temporary name and renamed when it is complete. Nothing is written through a link below
-//! the target: links are created last, and the folders on the way are checked.
+//! A file is written under a temporary name, and renamed once it is complete and on the disk. Nothing is counted or
+//! noted before that. Nothing is written through a link below the target: links are created last, and the folders on
+//! the way are checked.
 
 mod files;
 mod finished;
 mod logs;
 mod metadata;
 mod places;
+mod queue;
+mod renamer;
 mod rounds;
 mod sparse;
 mod wave;

@@ -4,10 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use potluck_proto::os::private_file;
 
-use crate::os::{FileMetadata, NameBytes};
+use super::syncer::Syncer;
+use crate::os::metadata::lstat;
+use crate::os::{FileIdentity, FileMetadata, NameBytes};
 use crate::os::{files, process};
 
 /// Precedes the process id at the end of a temporary name.
@@ -18,11 +21,16 @@ const NAME_LIMIT: usize = 200;
 
 /// A temporary file. It is removed on drop unless it was finished, or is to be kept.
 pub struct TempFile {
-    pub(super) path: PathBuf,
     pub file: fs::File,
+    pub(super) name: TempName,
+}
+
+/// The same without an open handle.
+pub(super) struct TempName {
+    pub(super) path: PathBuf,
     pub(super) is_kept: bool,
     /// The open folder, if `path` goes through its descriptor to stay short enough.
-    _folder: Option<fs::File>,
+    folder: Option<fs::File>,
 }
 
 impl TempFile {
@@ -36,18 +44,35 @@ impl TempFile {
             }
             open()
         })?;
-        Ok(Self { path, file, is_kept: false, _folder: folder })
+        Ok(Self { file, name: TempName { path, is_kept: false, folder } })
     }
 
     /// Takes over a file that an earlier run has `left`. It is kept on drop.
     pub(super) fn adopt(left: &Path, place: &Path) -> io::Result<Self> {
         let (path, folder) = files::short_way(own_path(place))?;
         fs::rename(left, &path)?;
-        Ok(Self { file: fs::File::options().read(true).write(true).open(&path)?, path, is_kept: true, _folder: folder })
+        let file = fs::File::options().read(true).write(true).open(&path)?;
+        Ok(Self { file, name: TempName { path, is_kept: true, folder } })
     }
 
-    /// Renames the file to `place`, replacing any file there.
-    pub fn finish(mut self, place: &Path) -> io::Result<()> {
+    /// Renames the file to `place`, replacing any file there. Returns once that will outlast a power cut.
+    pub fn finish(self, place: &Path) -> io::Result<()> {
+        let mut syncer = Syncer::default();
+        syncer.add(self.file)?;
+        syncer.sync()?;
+        self.name.rename(place)?;
+        place.parent().map_or(Ok(()), |folder| syncer.add_folder(folder))?;
+        syncer.sync()
+    }
+}
+
+impl TempName {
+    pub(super) fn keeps_folder_open(&self) -> bool {
+        self.folder.is_some()
+    }
+
+    /// Replaces any file at `place`. The caller has synced this one.
+    pub(super) fn rename(mut self, place: &Path) -> io::Result<()> {
         files::replace(&self.path, place)?;
         self.is_kept = true;
         Ok(())
@@ -64,7 +89,9 @@ fn prefix(place: &Path) -> Vec<u8> {
     // Some file systems refuse a partial UTF-8 character.
     let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
     let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
-    [b".", &own.as_bytes()[..kept], MARKER.as_bytes()].concat()
+    // Two long names with the same start may be temporary at the same time.
+    let hash = if kept < own.len() { format!("{:.16}", blake3::hash(own.as_bytes()).to_hex()) } else { String::new() };
+    [b".", &own.as_bytes()[..kept], hash.as_bytes(), MARKER.as_bytes()].concat()
 }
 
 /// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
@@ -87,7 +114,7 @@ impl Leftovers {
         let (folder, begins) = (place.parent()?, prefix(place));
         if self.0 != folder {
             let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
-            *self = Self(folder.into(), names.filter(|name| is_stale(name)).collect());
+            *self = Self(folder.into(), names.filter(|name| is_stale(folder, name)).collect());
         }
         let stale = self.1.iter().filter(|name| name.as_bytes().starts_with(&begins)).map(|name| folder.join(name));
         let lengths =
@@ -105,21 +132,29 @@ pub(super) fn older(path: &Path) -> Option<fs::File> {
 /// Removes the temporary files of killed processes from a folder. Failure does no harm.
 pub(super) fn clear(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| is_stale(&entry.file_name())) {
+    for entry in entries.filter(|entry| is_stale(folder, &entry.file_name())) {
         let removed = fs::remove_file(entry.path());
         tracing::debug!(path = %entry.path().display(), ?removed, "left by a process that was killed");
     }
 }
 
 /// Whether this is a temporary name whose process has ended.
-fn is_stale(name: &OsStr) -> bool {
-    let name = name.as_bytes();
+fn is_stale(folder: &Path, file: &OsStr) -> bool {
+    let name = file.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
     let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
-    number.filter(is_ours).and_then(|number| number.parse().ok()).is_some_and(process::has_ended)
+    let Some(id) = number.filter(is_ours).and_then(|number| number.parse::<i32>().ok()) else { return false };
+    // After a power cut, any other program may have got that id.
+    process::has_ended(id) || (id.cast_unsigned() != std::process::id() && precedes_boot(&folder.join(file)))
 }
 
-impl Drop for TempFile {
+/// Whether a file was last changed before this machine started.
+fn precedes_boot(path: &Path) -> bool {
+    let changed_ns = lstat(path).ok().and_then(|file| u64::try_from(file.ctime_ns()).ok());
+    changed_ns.is_some_and(|ns| UNIX_EPOCH + Duration::from_nanos(ns) + process::uptime() < SystemTime::now())
+}
+
+impl Drop for TempName {
     fn drop(&mut self) {
         if !self.is_kept {
             let _ = fs::remove_file(&self.path);
@@ -152,7 +187,7 @@ mod tests {
         assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&left)), None]);
         clear(folder.path());
         assert_eq!(left_for("a"), None);
-        assert!(!folder.path().join(left).exists() && own.path.exists());
+        assert!(!folder.path().join(left).exists() && own.name.path.exists());
         assert!(others.iter().all(|name| folder.path().join(name).exists()));
     }
 
@@ -163,6 +198,7 @@ mod tests {
         drop(TempFile::new(&place).unwrap());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
         let temporary = TempFile::new(&place).unwrap();
+        drop(TempFile::new(&folder.path().join("x".repeat(254))).unwrap());
         (&temporary.file).write_all(b"whole").unwrap();
         temporary.finish(&place).unwrap();
         assert_eq!(fs::read(&place).unwrap(), b"whole");

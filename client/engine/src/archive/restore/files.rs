@@ -5,16 +5,16 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use bytes::Bytes;
-
 use super::finished::Finished;
+use super::queue::{Job, OrderedFiles};
+use super::renamer::{Placement, Renamer};
 use super::sparse::SparseWriter;
 use super::{RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, at};
 use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
 use crate::archive::temporary::{self, Leftovers, TempFile};
-use crate::os::files::{MAKES_SPECIAL, make_link, make_special, replace};
+use crate::os::files::{MAKES_SPECIAL, make_link, make_special, open_to_sync, replace};
 use crate::os::metadata::lstat;
 use crate::os::simulated;
 use crate::os::{FileIdentity, FileMetadata, NameBytes, names};
@@ -22,11 +22,21 @@ use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
-/// Files up to this many bytes are fetched in one stream with others.
+/// Files up to this many bytes are always fetched whole. Larger ones reuse what is here of them.
 pub(super) const SMALL: u64 = 16 << 20;
 
 /// Most partial files kept for a retry.
 const PARTIAL_LIMIT: usize = 16;
+
+/// How far [`Files::prepare`] has got with an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Prepared {
+    Done,
+    /// Something else has its place, and stays.
+    Kept,
+    /// It is a file whose bytes have to be written.
+    NeedsContent,
+}
 
 pub(super) struct Files<'a> {
     reader: &'a Reader,
@@ -40,6 +50,7 @@ pub(super) struct Files<'a> {
     /// Bytes reported as progress that ended up in no finished file.
     overcounted: u64,
     leftovers: Leftovers,
+    renamer: Renamer,
     /// `None` in a dry run, and for a small file alone.
     pub(super) finished: Option<Finished>,
 }
@@ -60,6 +71,7 @@ impl<'a> Files<'a> {
             partial: HashMap::new(),
             overcounted: 0,
             leftovers: Leftovers::default(),
+            renamer: Renamer::new(options.keep),
             finished,
         }
     }
@@ -74,44 +86,72 @@ impl<'a> Files<'a> {
         self.reporter.report(Event::Replaced { path, nth: self.stats.replaced });
     }
 
-    /// Whether a file can be batched: it is small, has no hard links, and nothing exists at its path.
-    pub(super) fn is_small(&self, entry: &Entry, place: &Path) -> bool {
-        let is_linked = || self.attributes(entry).is_ok_and(|attributes| attributes.linked.is_some());
-        let may_be = entry.kind == Kind::File && entry.size <= SMALL && !self.options.dry_run;
-        may_be && !is_linked() && fs::symlink_metadata(place).is_err()
+    /// The file system and the inode that all names of a file with hard links share.
+    pub(super) fn link_group(&self, entry: &Entry) -> Option<(u64, u64)> {
+        let attributes = self.attributes(entry).ok()?;
+        Some((attributes.linked?, attributes.inode))
     }
 
-    pub(super) async fn write_parts(&mut self, entry: &Entry, parts: &[Bytes], place: &Path) -> Result<(), FileError> {
-        let mut writer = SparseWriter::new(entry, place).map_err(at(place))?;
-        for part in parts {
-            writer.write(part).map_err(at(place))?;
+    /// Whether a large file may take chunks from an older or a partial version on this machine.
+    pub(super) fn has_local_chunks(&mut self, Job { entry, place, .. }: &Job) -> bool {
+        entry.size > SMALL && (self.partial.contains_key(place) || place.exists() || self.leftovers.of(place).is_some())
+    }
+
+    /// Whether no written file waits for its final name.
+    pub(super) fn is_idle(&self) -> bool {
+        self.renamer.is_idle()
+    }
+
+    /// Counts and notes the files that have reached the disk, and returns those that were kept out or have failed.
+    /// Waits for `all` files, or else only until there is room for another. It must follow each file.
+    pub(super) async fn collect(&mut self, all: bool) -> Result<Vec<(Job, Result<Prepared, FileError>)>, FileError> {
+        let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
+        let mut others = Vec::new();
+        for (job, placement) in self.renamer.collect(all).await.ok_or_else(stopped)? {
+            match placement.map_err(at(&job.place)) {
+                Err(error) => others.push((job, Err(error))),
+                Ok(Placement::Kept) => {
+                    self.stats.kept += 1;
+                    others.push((job, Ok(Prepared::Kept)));
+                }
+                Ok(placement) => self.count(job, placement),
+            }
         }
-        self.finish(writer, entry, place)?;
-        self.advance(entry.size);
-        self.check(entry, place).await
+        Ok(others)
     }
 
-    /// Verifies a written file if asked to, and counts it.
-    async fn check(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
-        if self.options.verify && !self.is_there(entry, place).await? {
-            return Err(FileError::InTheWay(place.into(), "differs from the data that was written"));
+    fn count(&mut self, Job { entry, place, .. }: Job, placement: Placement) {
+        if placement == Placement::Same {
+            self.stats.same += 1;
+        } else {
+            self.stats.files += 1;
+            self.stats.bytes += entry.size;
         }
-        self.stats.files += 1;
-        self.stats.bytes += entry.size;
-        self.note(entry, place);
-        Ok(())
-    }
-
-    fn note(&mut self, entry: &Entry, place: &Path) {
-        self.finished.iter_mut().for_each(|finished| finished.add(entry, place));
+        if placement == Placement::Replaced {
+            self.replaces(&place);
+        }
+        self.finished.iter_mut().for_each(|finished| finished.add(&entry, &place));
+        if let Some(group) = self.link_group(&entry) {
+            self.linked.insert(group, (place, entry));
+        }
     }
 
     fn was_finished(&self, entry: &Entry, place: &Path) -> bool {
         self.finished.as_ref().is_some_and(|finished| finished.has(entry, place))
     }
 
-    /// Creates anything but a folder.
-    pub(super) async fn make(&mut self, entry: Entry, place: &Path) -> Result<(), FileError> {
+    /// Creates anything but a folder, and waits until a file is in its place. No other file may be on its way there.
+    pub(super) async fn make(&mut self, job: &Job) -> Result<Prepared, FileError> {
+        let mut prepared = self.prepare(job).await?;
+        if prepared == Prepared::NeedsContent {
+            self.write(job, None).await?;
+            prepared = Prepared::Done;
+        }
+        self.collect(true).await?.pop().map_or(Ok(prepared), |(_, other)| other)
+    }
+
+    /// Creates anything but a folder, as far as that needs no bytes of a file.
+    pub(super) async fn prepare(&mut self, job @ Job { entry, place, .. }: &Job) -> Result<Prepared, FileError> {
         let mut there = fs::symlink_metadata(place);
         if there.as_ref().is_ok_and(fs::Metadata::is_dir) {
             if self.options.keep || !is_empty_folder(place) {
@@ -127,66 +167,67 @@ impl<'a> Files<'a> {
             let what = "is a device or a pipe and was not replaced: choose another target";
             return Err(FileError::InTheWay(place.into(), what));
         }
-        let same = there.is_ok() && self.is_as_it_was(&entry, place).await?;
+        let same = there.is_ok() && self.is_as_it_was(entry, place).await?;
         if there.is_ok() && !same && self.options.keep {
             self.stats.kept += 1;
             self.advance(entry.size);
-            return Ok(());
+            return Ok(Prepared::Kept);
         }
-        self.make_or_link(entry, place, same).await?;
-        if there.is_ok() && !same {
+        let prepared = self.make_or_link(job, same).await?;
+        if there.is_ok() && !same && prepared == Prepared::Done {
             self.replaces(place);
         }
-        Ok(())
+        Ok(prepared)
     }
 
     /// Creates a file, or a hard link if another of its names exists. `same` means that the content is in place.
-    async fn make_or_link(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
+    async fn make_or_link(&mut self, job @ Job { entry, place, .. }: &Job, same: bool) -> Result<Prepared, FileError> {
         if self.options.dry_run {
             let (files, bytes) = if same { (0, 0) } else { (1, entry.size) };
             self.stats.same += u64::from(same);
             (self.stats.files, self.stats.bytes) = (self.stats.files + files, self.stats.bytes + bytes);
-            return Ok(());
+            return Ok(Prepared::Done);
         }
-        let attributes = self.attributes(&entry)?;
-        let group = attributes.linked.map(|file_system| (file_system, attributes.inode));
+        self.attributes(entry)?;
+        let group = self.link_group(entry);
         if let Some((first, first_entry)) = group.and_then(|group| self.linked.get(&group))
             && first_entry.identity() == entry.identity()
         {
             let inode = |path: &Path| lstat(path).map(|there| (there.dev(), there.ino())).ok();
             let is_linked = same && inode(first) == inode(place);
             // The existing file stays until the link replaces it.
-            let temporary = place.with_file_name(format!(".potluck-link-{}", std::process::id()));
+            let temporary = place.with_file_name(format!(".link.potluck-{}", std::process::id()));
             let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, place));
             if is_linked || made().is_ok() {
                 self.stats.same += u64::from(is_linked);
                 self.stats.files += u64::from(!is_linked);
                 self.advance(entry.size);
-                return Ok(());
+                return Ok(Prepared::Done);
             }
             // Some file systems have no hard links, so fall back to a copy.
-            return self.make_new(entry, place, same).await;
         }
-        let first = group.map(|group| (group, (place.into(), entry.clone())));
-        self.make_new(entry, place, same).await?;
-        self.linked.extend(first);
-        Ok(())
+        if entry.kind == Kind::File && !same {
+            return Ok(Prepared::NeedsContent);
+        }
+        self.make_new(job, same).await?;
+        self.linked.extend(group.map(|group| (group, (place.clone(), entry.clone()))));
+        Ok(Prepared::Done)
     }
 
-    /// Creates anything but a folder or a hard link. With `same`, only sets the metadata.
-    async fn make_new(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
+    /// Creates a link or a special file. With `same`, only sets the metadata.
+    async fn make_new(&mut self, job @ Job { entry, place, .. }: &Job, same: bool) -> Result<(), FileError> {
         match entry.kind {
-            Kind::File => self.file(entry, place, same).await,
+            Kind::File => self.confirm(job),
             _ if same => {
                 self.stats.same += 1;
                 if self.options.preserve_all {
-                    self.set_metadata(place, &entry);
+                    self.set_metadata(place, entry);
                 }
                 Ok(())
             }
-            Kind::Symlink => self.link(&entry, place).await,
+            Kind::Symlink => self.link(entry, place).await,
             Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if self.options.preserve_all => {
-                self.special(&entry, place)
+                self.special(entry, place)
             }
             Kind::Other(kind) => {
                 Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of file ({kind})")))
@@ -195,18 +236,20 @@ impl<'a> Files<'a> {
         }
     }
 
-    async fn file(&mut self, entry: Entry, place: &Path, same: bool) -> Result<(), FileError> {
-        if same {
-            if !self.was_finished(&entry, place) {
-                self.set_metadata(place, &entry);
-                self.note(&entry, place);
+    /// Takes a file whose content is in place. Whoever wrote it may not have synced it.
+    fn confirm(&mut self, job @ Job { entry, place, .. }: &Job) -> Result<(), FileError> {
+        self.advance(entry.size);
+        if !self.was_finished(entry, place) {
+            // Opening a cloud's placeholder would download it.
+            let is_here = fs::symlink_metadata(place).is_ok_and(|there| !there.is_placeholder());
+            let file = is_here.then(|| open_to_sync(place));
+            self.set_metadata(place, entry);
+            // A file that cannot be opened gets no note, so the next run compares it again.
+            if let Some(Ok(file)) = file {
+                return self.renamer.add(job.clone(), file, None).map_err(at(place));
             }
-            self.stats.same += 1;
-            self.advance(entry.size);
-        } else {
-            self.write(&entry, place).await?;
-            self.check(&entry, place).await?;
         }
+        self.stats.same += 1;
         Ok(())
     }
 
@@ -249,7 +292,7 @@ impl<'a> Files<'a> {
             && let Some(start) = finished.start_in(entry, left)
             && let Ok(temporary) = TempFile::adopt(left, place)
         {
-            finished.save_start(entry, (&temporary.path, &temporary.file), start)?;
+            finished.save_start(entry, (&temporary.name.path, &temporary.file), start)?;
             self.advance(start);
             return Ok((SparseWriter::after(entry, temporary, start), temporary::older(place)));
         }
@@ -257,38 +300,67 @@ impl<'a> Files<'a> {
         Ok((SparseWriter::new(entry, place)?, older))
     }
 
-    async fn write(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
-        let (mut writer, older) = self.begin(entry, place).map_err(at(place))?;
-        let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
-        loop {
-            match stream.next().await {
-                None => return self.finish(writer, entry, place),
-                Some(Ok(bytes)) => {
-                    simulated::block_in_place(|| writer.write(&bytes)).map_err(at(place))?;
-                    self.advance(bytes.len() as u64);
-                    if let Some(finished) = self.finished.as_mut().filter(|it| writer.position() > SMALL && it.is_due())
-                    {
-                        let (position, temporary) = (writer.position(), &mut writer.temporary);
-                        finished.save_start(entry, (&temporary.path, &temporary.file), position).map_err(at(place))?;
-                        temporary.is_kept = true;
-                    }
-                }
-                Some(Err(error)) => {
-                    self.overcounted += writer.position();
-                    if writer.position() > SMALL && self.partial.len() < PARTIAL_LIMIT && !self.options.wait.is_zero() {
-                        self.partial.insert(place.into(), writer.into_file().map_err(at(place))?);
-                    }
-                    return Err(error.into());
-                }
-            }
+    /// Writes a file and hands it to the renamer. Its bytes come from `shared` as far as that has them.
+    pub(super) async fn write(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+        let Job { entry, place, .. } = job;
+        let (mut writer, older) = match shared {
+            Some(_) => (SparseWriter::new(entry, place).map_err(at(place))?, None),
+            None => self.begin(entry, place).map_err(at(place))?,
+        };
+        let Err(error) = self.fill(&mut writer, job, shared, older).await else {
+            return self.finish(writer, job).await;
+        };
+        self.overcounted += writer.position();
+        let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
+        if is_retried && writer.position() > SMALL && self.partial.len() < PARTIAL_LIMIT {
+            self.partial.insert(place.into(), writer.into_file().map_err(at(place))?);
         }
+        Err(error)
     }
 
-    /// Sets a written file's length and metadata, and renames it into place.
-    fn finish(&mut self, writer: SparseWriter, entry: &Entry, place: &Path) -> Result<(), FileError> {
-        let temporary = writer.end().map_err(at(place))?;
-        self.stats.metadata_errors.set_metadata(&temporary.path, place, entry, self.options.preserve_all);
-        temporary.finish(place).map_err(at(place))
+    async fn fill(
+        &mut self,
+        writer: &mut SparseWriter,
+        Job { entry, place, .. }: &Job,
+        shared: Option<&mut OrderedFiles>,
+        older: Option<fs::File>,
+    ) -> Result<(), FileError> {
+        if let Some(shared) = shared {
+            while let Some(bytes) = shared.next_bytes().await {
+                self.append(writer, entry, &bytes).map_err(at(place))?;
+            }
+        }
+        if writer.position() < entry.size {
+            let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
+            while let Some(bytes) = stream.next().await {
+                self.append(writer, entry, &bytes?).map_err(at(place))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes more of a file, and saves the place in a large one from time to time.
+    fn append(&mut self, writer: &mut SparseWriter, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
+        if entry.size <= SMALL { writer.write(bytes) } else { simulated::block_in_place(|| writer.write(bytes)) }?;
+        self.advance(bytes.len() as u64);
+        let position = writer.position();
+        if let Some(finished) = self.finished.as_mut().filter(|it| position > SMALL && it.is_due()) {
+            let TempFile { file, name } = &mut writer.temporary;
+            finished.save_start(entry, (&name.path, file), position)?;
+            name.is_kept = true;
+        }
+        Ok(())
+    }
+
+    /// Sets a written file's length and metadata, and verifies it if asked to.
+    async fn finish(&mut self, writer: SparseWriter, job @ Job { entry, place, .. }: &Job) -> Result<(), FileError> {
+        let TempFile { file, mut name } = writer.end().map_err(at(place))?;
+        if self.options.verify && !self.is_there(entry, &name.path).await? {
+            name.is_kept = false;
+            return Err(FileError::InTheWay(place.into(), "differs from the data that was written"));
+        }
+        self.stats.metadata_errors.set_metadata(&name.path, place, entry, self.options.preserve_all);
+        self.renamer.add(job.clone(), file, Some(name)).map_err(at(place))
     }
 
     async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {

@@ -5,11 +5,10 @@
 
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use super::RestoreOptions;
-use crate::os::files::Syncer;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, FileMetadata, NameBytes, simulated};
 use crate::session::{Journal, Session};
@@ -17,54 +16,41 @@ use crate::vault::entry::Entry;
 
 pub(super) struct Finished {
     journal: Journal,
-    /// The files that may not be on the disk yet, each with its device and the name of its note.
-    unsynced: Vec<(PathBuf, u64, i64)>,
 }
 
 impl Finished {
     pub(super) fn of(session: &Session, target: &Path, options: RestoreOptions) -> Self {
         let (target, how) = (std::path::absolute(target).unwrap_or_default(), [options.verify, options.preserve_all]);
-        Self {
-            journal: session.journal(&[b"restore", target.as_os_str().as_bytes(), &how.map(u8::from)]),
-            unsynced: Vec::new(),
-        }
+        Self { journal: session.journal(&[b"restore", target.as_os_str().as_bytes(), &how.map(u8::from)]) }
     }
 
-    /// The name of the note on the file at `place` as it is now, and its device.
-    fn name(&self, entry: &Entry, place: &Path) -> Option<(i64, u64)> {
+    /// The name of the note on the file at `place` as it is now.
+    fn name(&self, entry: &Entry, place: &Path) -> Option<i64> {
         let file = lstat(place).ok()?;
         let stamp = [file.len(), file.ino(), file.mtime_ns().cast_unsigned(), file.ctime_ns().cast_unsigned()];
         let stamp = stamp.map(u64::to_le_bytes);
-        Some((self.journal.name(&[place.as_os_str().as_bytes(), &entry.identity(), stamp.as_flattened()]), file.dev()))
+        Some(self.journal.name(&[place.as_os_str().as_bytes(), &entry.identity(), stamp.as_flattened()]))
     }
 
     /// Whether an earlier run has restored this entry to `place`, and nothing has changed there since.
     pub(super) fn has(&self, entry: &Entry, place: &Path) -> bool {
-        self.journal.has_saved() && self.name(entry, place).is_some_and(|(name, _)| self.journal.has(name))
+        self.journal.has_saved() && self.name(entry, place).is_some_and(|name| self.journal.has(name))
     }
 
+    /// Notes a file that is synced.
     pub(super) fn add(&mut self, entry: &Entry, place: &Path) {
-        self.unsynced.extend(self.name(entry, place).map(|(name, device)| (place.into(), device, name)));
+        self.name(entry, place).inspect(|name| self.journal.set(*name, &[]));
         if self.is_due() {
             self.save();
         }
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.journal.is_due_with(self.unsynced.len())
+        self.journal.is_due()
     }
 
     fn save(&mut self) {
-        simulated::block_in_place(|| {
-            let mut syncer = Syncer::default();
-            for (place, device, name) in self.unsynced.drain(..) {
-                // A simulated machine never loses its power.
-                if simulated::is_on() || syncer.sync(&place, device).is_ok() {
-                    self.journal.set(name, &[]);
-                }
-            }
-            self.journal.save();
-        });
+        simulated::block_in_place(|| self.journal.save());
     }
 
     fn name_of_start(&self, entry: &Entry, temporary: &Path) -> Option<i64> {

@@ -16,6 +16,7 @@ use potluck_proto::text;
 use super::RestoreOptions;
 use super::metadata::MetadataErrors;
 use crate::archive::error::{FileError, at};
+use crate::archive::syncer::Syncer;
 use crate::archive::temporary;
 use crate::human;
 use crate::os::metadata::set_mode;
@@ -230,18 +231,26 @@ impl Places {
     }
 
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
-        let mut unknown = folder.ancestors().take_while(|above| !self.safe.starts_with(above));
-        if let Some(other) = unknown.find(|above| !above.symlink_metadata().is_ok_and(|there| there.is_dir())) {
-            return Err(FileError::InTheWay(other.into(), "is no longer a folder"));
+        for above in folder.ancestors().take_while(|above| !self.safe.starts_with(above)) {
+            if !above.symlink_metadata().map_err(at(above))?.is_dir() {
+                return Err(FileError::InTheWay(above.into(), "is no longer a folder"));
+            }
         }
         self.safe = folder.into();
         Ok(())
     }
 
-    /// Sets the folders' metadata, now that nothing more is created in them.
-    pub(super) fn finish(&mut self, metadata_errors: &mut MetadataErrors) {
+    /// Sets the folders' metadata, now that nothing more is created in them, and syncs them with their links.
+    pub(super) fn finish(&mut self, metadata_errors: &mut MetadataErrors) -> Result<(), FileError> {
+        if self.options.dry_run {
+            return Ok(());
+        }
+        let mut syncer = Syncer::default();
+        let mut added = Ok(());
         while let Some((place, folder)) = self.innermost() {
             temporary::clear(&place);
+            // The final mode may not let anybody open the folder.
+            added = added.and_then(|()| syncer.add_folder(&place).map_err(at(&place)));
             folder.close(&place);
             match &folder.entry {
                 Some(entry) if folder.is_wanted => {
@@ -250,6 +259,8 @@ impl Places {
                 _ => folder.set_metadata_if_made(&place, self.options.preserve_all),
             }
         }
+        added?;
+        syncer.sync_way_to(&self.root.place).map_err(at(&self.root.place))
     }
 
     /// Removes and returns the next entered folder, children before parents.

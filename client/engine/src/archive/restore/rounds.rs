@@ -1,8 +1,8 @@
 //! The order of a restore: readable files, then files from nodes that come back, then links, then folder metadata.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,21 +11,20 @@ use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-use super::files::Files;
+use super::files::{Files, Prepared};
 use super::finished::Finished;
 use super::logs;
 use super::places::{Change, Places};
+use super::queue::{FetchQueue, Job, OrderedFiles, QUEUED_FILES};
 use super::{Restore, RestoreOptions, RestoreStats};
-use crate::archive::error::{FileError, RestoreError, wants_nodes};
+use crate::archive::error::{FileError, RestoreError, at, is_full, wants_nodes};
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
+use crate::archive::syncer::Syncer;
 use crate::archive::unlisted::Unlisted;
 use crate::os::NameBytes;
 use crate::os::simulated;
-use crate::session::{FileStream, Reader, Session, SessionError};
-use crate::vault::entry::{Entry, Kind};
-
-/// How many bytes and small files may be fetched ahead.
-const PREFETCH: (u64, usize) = (64 << 20, 4096);
+use crate::session::{Reader, Session, SessionError};
+use crate::vault::entry::{Content, Entry, Kind};
 
 /// Most files remembered while they wait for nodes. If there are more, the whole tree is scanned again.
 const REMEMBERED: usize = 100_000;
@@ -44,13 +43,6 @@ pub(super) enum Wanted {
 }
 
 type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
-
-/// An entry that has a place but is not created yet.
-struct Job {
-    key: Bytes,
-    entry: Entry,
-    place: PathBuf,
-}
 
 /// Work left over from a round.
 #[derive(Default)]
@@ -79,12 +71,13 @@ pub(super) struct Rounds<'a> {
     reader: &'a Reader,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
-    places: Places,
+    /// It is dropped before `places`, which makes folders read-only again.
     files: Files<'a>,
-    /// In the order of their bytes in the stream.
-    small: VecDeque<Job>,
-    small_bytes: u64,
-    stream: Option<FileStream>,
+    places: Places,
+    queue: FetchQueue,
+    /// The groups of hard links whose first name may not be in its place yet, and their other names.
+    link_groups: HashSet<(u64, u64)>,
+    other_names: Vec<Job>,
     deferred: Deferred,
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
@@ -107,9 +100,9 @@ impl<'a> Rounds<'a> {
             options,
             places: Places::new(top, target, home.path(), options),
             files: Files::new(reader, reporter, options, finished),
-            small: VecDeque::new(),
-            small_bytes: 0,
-            stream: None,
+            queue: FetchQueue::default(),
+            link_groups: HashSet::new(),
+            other_names: Vec::new(),
             deferred: Deferred::default(),
             named: HashSet::new(),
             failure: None,
@@ -124,9 +117,13 @@ impl<'a> Rounds<'a> {
 
     /// Restores one file or link at exactly `place`.
     pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
-        match self.make_with_logs(&key, &entry, place).await {
+        let job = Job { key, entry, place: place.into() };
+        let made = self.make_with_logs(&job).await;
+        let sync =
+            |_| if self.options.dry_run { Ok(()) } else { Syncer::default().sync_way_to(place).map_err(at(place)) };
+        match made.and_then(sync) {
             Ok(()) => Ok(self.end()),
-            Err(error) => Err(self.error(Some(key), error)),
+            Err(error) => Err(self.error(Some(job.key), error)),
         }
     }
 
@@ -138,7 +135,11 @@ impl<'a> Rounds<'a> {
     ) -> Result<RestoreStats, RestoreError> {
         self.named = named.iter().map(|(key, _)| key.clone()).collect();
         match (self.boxed(named, wanted).await, self.failure.take()) {
-            (Err(error), _) => Err(self.error(None, error)),
+            (Err(error), _) => {
+                // The files that were written by then still count. A second error would add nothing.
+                let _ = self.files.collect(true).await;
+                Err(self.error(None, error))
+            }
             (Ok(()), Some((key, error))) => Err(self.error(Some(key), error)),
             (Ok(()), None) => Ok(self.end()),
         }
@@ -190,14 +191,18 @@ impl<'a> Rounds<'a> {
                 self.round(named, wanted).await?;
             } else {
                 for (job, _) in std::mem::take(&mut self.deferred.waiting) {
-                    self.make_late(job).await?;
+                    match self.places.check(&job.place) {
+                        Ok(()) => self.admit(job).await?,
+                        Err(error) => self.leave_out(&job.key, error)?,
+                    }
                 }
+                self.drain().await?;
             }
         }
         for link in std::mem::take(&mut self.deferred.links) {
             self.make_late(link).await?;
         }
-        self.places.finish(&mut self.files.stats.metadata_errors);
+        self.places.finish(&mut self.files.stats.metadata_errors)?;
         self.give_up(&away)
     }
 
@@ -205,6 +210,7 @@ impl<'a> Rounds<'a> {
         let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
         (self.files.stats, self.deferred, self.failure) =
             (RestoreStats { files, bytes, replaced, ..RestoreStats::default() }, Deferred::default(), None);
+        self.logs.clear();
         self.reporter.report(Event::PassStarted);
         for (key, entry) in named.iter().filter(|(key, _)| !key.is_empty()) {
             self.expect_ancestors(key, entry).await?;
@@ -215,13 +221,13 @@ impl<'a> Rounds<'a> {
                 self.take(key.clone(), entry.clone(), Wanted::Yes).await?;
                 continue;
             }
-            let mut scan = self.reader.scan(key.clone());
+            let mut scan = self.reader.scan_whole(key.clone());
             while let Some((key, entry)) = self.deferred.unlisted.entry(&mut scan).await? {
                 let wanted = wanted(&key, &entry);
                 self.take(key, entry, wanted).await?;
             }
         }
-        self.write_small((0, 0)).await?;
+        self.drain().await?;
         // Files created by an earlier round do not count as already in place.
         self.files.stats.same = self.files.stats.same.saturating_sub(files);
         Ok(())
@@ -268,6 +274,11 @@ impl<'a> Rounds<'a> {
             self.files.stats.incomplete += 1;
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
+        self.admit(job).await
+    }
+
+    /// Creates an entry now, or queues it.
+    async fn admit(&mut self, job: Job) -> Result<(), FileError> {
         // An error shows again when the file is made.
         let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await;
         let is_plain = logs.as_ref().is_ok_and(Vec::is_empty);
@@ -275,61 +286,85 @@ impl<'a> Rounds<'a> {
         match job.entry.kind {
             Kind::Dir => {}
             Kind::Symlink => self.deferred.links.push(job),
-            _ if is_plain && self.files.is_small(&job.entry, &job.place) => {
-                self.stream.get_or_insert_with(|| self.reader.stream_all([])).add(job.entry.clone());
-                self.small_bytes += job.entry.size;
-                self.small.push_back(job);
-                self.write_small(PREFETCH).await?;
+            _ if self.files.link_group(&job.entry).is_some_and(|group| !self.link_groups.insert(group)) => {
+                self.other_names.push(job);
             }
-            _ => {
-                // Flush the small files first, so that their prefetched bytes leave memory.
-                self.write_small((0, 0)).await?;
-                self.make(job).await?;
-            }
+            _ if !is_plain => self.make(job).await?,
+            _ => match self.files.prepare(&job).await {
+                Ok(Prepared::NeedsContent) => {
+                    if matches!(job.entry.content, Content::Inline(_)) || self.files.has_local_chunks(&job) {
+                        self.write(job, None).await?;
+                    } else {
+                        self.queue.push(job);
+                    }
+                }
+                prepared => {
+                    self.settle(job, prepared)?;
+                    self.collect(false).await?;
+                }
+            },
+        }
+        if self.queue.is_full() || self.other_names.len() >= QUEUED_FILES {
+            self.drain().await?;
         }
         Ok(())
     }
 
-    /// Writes the oldest small files until at most this many bytes and files are queued.
-    async fn write_small(&mut self, (bytes, files): (u64, usize)) -> Result<(), FileError> {
-        // The stream is dropped when a file fails. Each queued file is then fetched alone and gets its own error.
-        while self.small_bytes > bytes || self.small.len() > files || self.stream.is_none() {
-            let Some(job) = self.small.pop_front() else { break };
-            self.small_bytes -= job.entry.size;
-            if let Some(stream) = &mut self.stream
-                && let Some(parts) = next_file(stream, job.entry.size).await
-            {
-                let made = self.files.write_parts(&job.entry, &parts, &job.place).await;
-                self.settle(job, made)?;
-            } else {
-                self.stream = None;
-                self.make(job).await?;
+    /// Creates all that is queued, and waits until it is on the disk.
+    async fn drain(&mut self) -> Result<(), FileError> {
+        let mut ordered = std::mem::take(&mut self.queue).into_ordered(self.reader).await;
+        while let Some(job) = ordered.next_file().await {
+            tokio::task::consume_budget().await;
+            match self.places.check(&job.place) {
+                Ok(()) => self.write(job, Some(&mut ordered)).await?,
+                Err(error) => self.leave_out(&job.key, error)?,
             }
+        }
+        self.collect(true).await?;
+        self.link_groups.clear();
+        for job in std::mem::take(&mut self.other_names) {
+            self.make_late(job).await?;
         }
         Ok(())
     }
 
+    async fn write(&mut self, job: Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+        let mut written = self.files.write(&job, shared).await;
+        // A file that is replaced frees its room only when the new one gets its name.
+        if matches!(&written, Err(FileError::Write(_, error)) if is_full(error)) && !self.files.is_idle() {
+            self.collect(true).await?;
+            written = self.files.write(&job, None).await;
+        }
+        self.settle(job, written.map(|()| Prepared::Done))?;
+        self.collect(false).await
+    }
+
+    /// See [`Files::collect`].
+    async fn collect(&mut self, all: bool) -> Result<(), FileError> {
+        self.files.collect(all).await?.into_iter().try_for_each(|(job, result)| self.settle(job, result))
+    }
+
+    /// Creates an entry by itself.
     async fn make(&mut self, job: Job) -> Result<(), FileError> {
-        let made = self.make_with_logs(&job.key, &job.entry, &job.place).await;
+        self.collect(true).await?;
+        let made = self.make_with_logs(&job).await;
         self.settle(job, made)
     }
 
-    async fn make_with_logs(&mut self, key: &[u8], entry: &Entry, place: &Path) -> Result<(), FileError> {
-        let (logs, kept) = (logs::of(self.reader, key, entry, place).await?, self.files.stats.kept);
+    async fn make_with_logs(&mut self, job: &Job) -> Result<Prepared, FileError> {
+        let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await?;
         // With the same file, a newer log is all that differs.
-        let has_newer_log = logs.iter().any(|(_, log, _)| log.exists()) && place.exists();
-        self.files.make(entry.clone(), place).await?;
-        if self.files.stats.kept > kept || (self.options.keep && has_newer_log) {
-            self.taken.inspect(|taken| _ = taken.lock().insert(Bytes::copy_from_slice(key)));
-            return Ok(());
+        let has_newer_log = logs.iter().any(|(_, log, _)| log.exists()) && job.place.exists();
+        if self.files.make(job).await? == Prepared::Kept || (self.options.keep && has_newer_log) {
+            return Ok(Prepared::Kept);
         }
         for log in logs {
             self.files.set_aside(&log, self.options.dry_run).await?;
-            if let (_, place, Some(entry)) = log {
-                self.files.make(entry, &place).await?;
+            if let (key, place, Some(entry)) = log {
+                self.files.make(&Job { key, entry, place }).await?;
             }
         }
-        Ok(())
+        Ok(Prepared::Done)
     }
 
     async fn make_late(&mut self, job: Job) -> Result<(), FileError> {
@@ -339,9 +374,10 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    fn settle(&mut self, job: Job, made: Result<(), FileError>) -> Result<(), FileError> {
+    fn settle(&mut self, job: Job, made: Result<Prepared, FileError>) -> Result<(), FileError> {
         match made {
-            Ok(()) => {}
+            Ok(Prepared::Kept) => _ = self.taken.map(|taken| taken.lock().insert(Bytes::copy_from_slice(&job.key))),
+            Ok(Prepared::Done | Prepared::NeedsContent) => {}
             Err(FileError::Session(why)) if wants_nodes(&why) => match self.deferred.waiting.len() {
                 ..REMEMBERED => self.deferred.waiting.push((job, why)),
                 _ => self.deferred.forgotten += 1,
@@ -404,15 +440,4 @@ impl<'a> Rounds<'a> {
             }
         }
     }
-}
-
-/// Takes the next file's parts from a stream of several files. Returns `None` if they cannot be read.
-async fn next_file(stream: &mut FileStream, size: u64) -> Option<Vec<Bytes>> {
-    let (mut parts, mut len) = (Vec::new(), 0);
-    while len < size {
-        let part = stream.next().await?.ok()?;
-        len += part.len() as u64;
-        parts.push(part);
-    }
-    Some(parts)
 }

@@ -13,6 +13,9 @@ use crate::vault::entry::Entry;
 /// The smallest useful hole, in bytes: one block on most file systems.
 const HOLE: usize = 4096;
 
+/// The disk gets a large file in steps of so many bytes, so that the sync at its end has little left to do.
+const WRITE_BEHIND: u64 = 8 << 20;
+
 pub(super) struct SparseWriter {
     pub(super) temporary: TempFile,
     sparse: bool,
@@ -34,6 +37,7 @@ impl SparseWriter {
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        let step = self.written / WRITE_BEHIND;
         while !bytes.is_empty() {
             let (len, is_hole) = if self.sparse { run(bytes, self.position) } else { (bytes.len(), false) };
             if !is_hole {
@@ -42,6 +46,9 @@ impl SparseWriter {
             }
             self.position += len as u64;
             bytes = &bytes[len..];
+        }
+        if self.written / WRITE_BEHIND > step {
+            crate::os::files::write_behind(&self.temporary.file, step * WRITE_BEHIND, WRITE_BEHIND);
         }
         Ok(())
     }
@@ -90,7 +97,7 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let mut writer = SparseWriter::new(&Entry::dir(), &folder.path().join("file")).unwrap();
             bytes.chunks(part).for_each(|part| writer.write(part).unwrap());
-            assert!(std::fs::read(&writer.end().unwrap().path).unwrap() == bytes);
+            assert!(std::fs::read(&writer.end().unwrap().name.path).unwrap() == bytes);
         }
     }
 }

@@ -117,12 +117,16 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().mode(mode).create(path)
 }
 
-/// Replaces a file or link that is there.
+/// Replaces a file or link that is there, in one step.
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
-    if path.symlink_metadata().is_ok() {
-        std::fs::remove_file(path)?;
+    if path.symlink_metadata().is_err() {
+        return std::os::unix::fs::symlink(target, path);
     }
-    std::os::unix::fs::symlink(target, path)
+    let (draft, _folder) = short_way(path.with_file_name(format!(".link.potluck-{}", std::process::id())))?;
+    // An earlier process with the same id may have left one.
+    let _ = std::fs::remove_file(&draft);
+    std::os::unix::fs::symlink(target, &draft)?;
+    replace(&draft, path).inspect_err(|_| _ = std::fs::remove_file(&draft))
 }
 
 /// Renames a file over any other.
@@ -130,25 +134,57 @@ pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)
 }
 
-/// Makes sure that written files are on their disks.
-#[derive(Default)]
-pub(crate) struct Syncer {
-    /// The devices that were synced whole.
-    synced: Vec<u64>,
+/// Opens a file or a folder so that it can be synced.
+pub(crate) fn open_to_sync(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)
 }
 
-impl Syncer {
-    /// Syncs a file that was written before this syncer was made. Linux does that for its whole file system at once.
-    pub(crate) fn sync(&mut self, path: &Path, device: u64) -> io::Result<()> {
-        if self.synced.contains(&device) {
-            return Ok(());
-        }
-        let file = open_unfollowed(path)?;
-        #[cfg(target_os = "linux")]
-        return Ok(rustix::fs::syncfs(file).map(|()| self.synced.push(device))?);
-        #[cfg(not(target_os = "linux"))]
-        Ok(rustix::fs::fsync(file)?)
-    }
+/// A number that all files of one file system share.
+pub(crate) fn disk_of(file: &File) -> io::Result<u64> {
+    file.metadata().map(|metadata| std::os::unix::fs::MetadataExt::dev(&metadata))
+}
+
+/// Whether [`sync_disk`] is known to cover all files there. FUSE, for one, does not pass that call on to its server.
+#[cfg(target_os = "linux")]
+pub(crate) fn can_sync_disk(file: &File) -> bool {
+    // ext2 to ext4, btrfs, XFS, F2FS, FAT, exFAT, tmpfs and overlayfs, as in linux/magic.h.
+    const KNOWN: [u32; 8] =
+        [0xef53, 0x9123_683e, 0x5846_5342, 0xf2f5_2010, 0x4d44, 0x2011_bab0, 0x0102_1994, 0x794c_7630];
+    rustix::fs::fstatfs(file).is_ok_and(|disk| KNOWN.contains(&(disk.f_type as u32)))
+}
+
+/// Syncs the whole file system that a file is on.
+#[cfg(target_os = "linux")]
+pub(crate) fn sync_disk(file: &File) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(file)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn can_sync_disk(_: &File) -> bool {
+    false
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn sync_disk(_: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Hands a file to its drive. On macOS it may stay in the drive's cache until the next full sync.
+pub(crate) fn flush(file: &File) -> io::Result<()> {
+    Ok(rustix::fs::fsync(file)?)
+}
+
+/// Whether a sync has failed only because the file system has none.
+pub(crate) fn has_no_sync(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS))
+}
+
+/// Asks the kernel to begin writing these bytes to the disk. It need not.
+pub(crate) fn write_behind(file: &File, offset: u64, len: u64) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(file, offset, len.try_into().ok(), rustix::fs::Advice::DontNeed);
+    #[cfg(not(target_os = "linux"))]
+    let _ = (file, offset, len);
 }
 
 /// After this, closing the file leaves its time alone.

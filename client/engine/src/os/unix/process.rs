@@ -16,6 +16,15 @@ pub(crate) fn group() -> u32 {
     getegid().as_raw()
 }
 
+/// The time since this machine started, with its sleep.
+pub(crate) fn uptime() -> std::time::Duration {
+    #[cfg(target_os = "linux")]
+    let seconds = rustix::system::sysinfo().uptime;
+    #[cfg(not(target_os = "linux"))]
+    let seconds = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
+    std::time::Duration::from_secs(seconds as u64 + 1)
+}
+
 /// Whether it is certain that no process has this id.
 pub(crate) fn has_ended(id: i32) -> bool {
     Pid::from_raw(id).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH))

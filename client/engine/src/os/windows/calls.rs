@@ -35,6 +35,11 @@ pub(super) fn set_basic(file: &File, basic: FILE_BASIC_INFO) -> io::Result<()> {
     })
 }
 
+pub(crate) fn uptime() -> std::time::Duration {
+    // SAFETY: it takes nothing.
+    std::time::Duration::from_millis(unsafe { windows_sys::Win32::System::SystemInformation::GetTickCount64() })
+}
+
 pub(crate) fn has_ended(id: i32) -> bool {
     // SAFETY: the handle is used only if there is one, and closed once.
     unsafe {

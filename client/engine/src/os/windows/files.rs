@@ -131,16 +131,36 @@ pub(crate) fn end_writing(file: &File) {
     let _ = file.set_modified(SystemTime::now());
 }
 
-/// Makes sure that written files are on their disks.
-#[derive(Default)]
-pub(crate) struct Syncer {}
-
-impl Syncer {
-    /// It fails for a read-only file.
-    pub(crate) fn sync(&mut self, path: &Path, _: u64) -> io::Result<()> {
-        File::options().write(true).open(path)?.sync_data()
-    }
+/// A sync needs the right to write, so this fails for a read-only file.
+pub(crate) fn open_to_sync(path: &Path) -> io::Result<File> {
+    let flags = windows_sys::Win32::Storage::FileSystem::FILE_FLAG_BACKUP_SEMANTICS;
+    File::options().write(true).custom_flags(flags).open(path)
 }
+
+/// Each file is synced by itself, so disks need not be told apart.
+pub(crate) fn disk_of(_: &File) -> io::Result<u64> {
+    Ok(0)
+}
+
+/// Only an administrator may sync a volume.
+pub(crate) fn can_sync_disk(_: &File) -> bool {
+    false
+}
+
+pub(crate) fn sync_disk(_: &File) -> io::Result<()> {
+    Err(ErrorKind::Unsupported.into())
+}
+
+pub(crate) fn flush(file: &File) -> io::Result<()> {
+    file.sync_all()
+}
+
+pub(crate) fn has_no_sync(error: &io::Error) -> bool {
+    use windows_sys::Win32::Foundation::{ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED};
+    potluck_proto::os::windows::is_among(error, &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED])
+}
+
+pub(crate) fn write_behind(_: &File, _: u64, _: u64) {}
 
 pub(crate) fn list(folder: &Path) -> io::Result<fs::ReadDir> {
     verbatim(folder)?.read_dir()

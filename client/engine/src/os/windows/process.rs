@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::mpsc;
 
-pub(crate) use super::calls::has_ended;
+pub(crate) use super::calls::{has_ended, uptime};
 
 pub(crate) const ROOT: u32 = 0;
 

@@ -112,14 +112,14 @@ impl Journal {
         self.state.lock().notes.insert(name, note.into());
     }
 
-    /// Whether it is time to save, for a caller that holds so many further notes back.
-    pub(crate) fn is_due_with(&self, held: usize) -> bool {
+    /// Whether it is time to save.
+    pub(crate) fn is_due(&self) -> bool {
         let state = self.state.lock();
-        state.since.elapsed() >= INTERVAL || state.notes.len() + held >= UNSAVED
+        state.since.elapsed() >= INTERVAL || state.notes.len() >= UNSAVED
     }
 
     pub(crate) fn save_if_due(&self) {
-        if self.is_due_with(0) {
+        if self.is_due() {
             self.save();
         }
     }

@@ -1,0 +1,194 @@
+//! Puts the files that need fetching into the order of their stripes, and streams their bytes in that order.
+//!
+//! After many backups, neighbours in a folder lie in different stripes. Only the reads of a whole stripe together can
+//! use whichever holders are fastest.
+
+use std::collections::{HashMap, VecDeque};
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use potluck_proto::id::StripeId;
+
+use crate::session::{FileStream, Reader};
+use crate::vault::NodeStore;
+use crate::vault::content::{Piece, Pieces};
+use crate::vault::entry::{Content, Entry};
+use crate::vault::pointer::Pointer;
+
+/// Most files that are ordered together. They take about 40 MB of memory.
+pub(super) const QUEUED_FILES: usize = 50_000;
+
+/// Most bytes of those files. Their chunk lists are fetched before their first byte.
+const QUEUED_BYTES: u64 = 16 << 30;
+
+/// Most files that the stream knows of at a time.
+const STREAMED_FILES: usize = 8192;
+
+/// Up to so many unwanted bytes are read and dropped. A new stream would lose more, as it loses all its read-ahead.
+const SKIPPED_BYTES: u64 = 32 << 20;
+
+/// An entry that has a place but is not created yet.
+#[derive(Clone)]
+pub(super) struct Job {
+    pub(super) key: Bytes,
+    pub(super) entry: Entry,
+    pub(super) place: PathBuf,
+}
+
+/// The files that wait to be fetched.
+#[derive(Default)]
+pub(super) struct FetchQueue {
+    jobs: Vec<(StoredAt, Job)>,
+    bytes: u64,
+}
+
+/// The rank of the stripe in which a file begins, and the offset there. `None` if its chunk list cannot be read.
+type StoredAt = Option<(usize, u32)>;
+
+impl FetchQueue {
+    pub(super) fn push(&mut self, job: Job) {
+        self.bytes = self.bytes.saturating_add(job.entry.size);
+        self.jobs.push((None, job));
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.jobs.len() >= QUEUED_FILES || self.bytes >= QUEUED_BYTES
+    }
+
+    pub(super) async fn into_ordered(mut self, reader: &Reader) -> OrderedFiles {
+        let lists = self.jobs.iter().filter_map(|(_, job)| match &job.entry.content {
+            Content::List { list, .. } => Some(list.pointer),
+            _ => None,
+        });
+        reader.prefetch(&Vec::from_iter(lists)).await;
+        let mut chains = StripeChains::default();
+        for (stored_at, job) in &mut self.jobs {
+            if let Some(first) = chunk_at(reader, &job.entry, 0).await
+                && let Some(last) = chunk_at(reader, &job.entry, job.entry.size - 1).await
+            {
+                *stored_at = Some((chains.add(first.stripe, last.stripe), first.offset));
+            }
+        }
+        let ranks = chains.ranks();
+        for (stored_at, _) in &mut self.jobs {
+            *stored_at = stored_at.map(|(stripe, offset)| (ranks[stripe], offset));
+        }
+        self.jobs.sort_unstable_by_key(|(stored_at, _)| *stored_at);
+        let jobs = self.jobs.into();
+        OrderedFiles { reader: reader.clone(), jobs, stream: None, streamed: 0, left: 0, stripe: None, failed: None }
+    }
+}
+
+/// Where the byte at this offset of a file is stored. An error shows again when the file is fetched.
+async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer> {
+    match Pieces::new(entry, offset..offset + 1).next(reader, reader.keys()).await.ok()?? {
+        Piece::Chunk { chunk, .. } => chunk.pointer.sealed().ok(),
+        Piece::Inline(_) => None,
+    }
+}
+
+/// Orders stripes as the files meet them, but lets each be followed by the one in which its last file ends.
+#[derive(Default)]
+struct StripeChains {
+    numbers: HashMap<StripeId, usize>,
+    successors: Vec<Option<usize>>,
+}
+
+impl StripeChains {
+    /// Adds a file by the stripes of its two ends. Returns the number of the first.
+    fn add(&mut self, first: StripeId, last: StripeId) -> usize {
+        let first = self.number(first);
+        let last = self.number(last);
+        if first != last {
+            self.successors[first] = Some(last);
+        }
+        first
+    }
+
+    fn number(&mut self, stripe: StripeId) -> usize {
+        *self.numbers.entry(stripe).or_insert_with(|| {
+            self.successors.push(None);
+            self.successors.len() - 1
+        })
+    }
+
+    /// Each stripe's place in the order, by its number.
+    fn ranks(&self) -> Vec<usize> {
+        let mut ranks = vec![None; self.successors.len()];
+        let mut rank = 0;
+        for start in 0..ranks.len() {
+            let mut next = Some(start);
+            while let Some(stripe) = next.filter(|stripe| ranks[*stripe].is_none()) {
+                ranks[stripe] = Some(rank);
+                rank += 1;
+                next = self.successors[stripe];
+            }
+        }
+        ranks.into_iter().flatten().collect()
+    }
+}
+
+/// Files in the order of their stripes, with one stream for all their bytes.
+pub(super) struct OrderedFiles {
+    reader: Reader,
+    jobs: VecDeque<(StoredAt, Job)>,
+    stream: Option<FileStream>,
+    /// How many of the jobs the stream knows of.
+    streamed: usize,
+    /// The bytes of the current file that are still in the stream.
+    left: u64,
+    /// The ranks of the current file's stripe, and of the last one at which the stream has failed.
+    stripe: Option<usize>,
+    failed: Option<usize>,
+}
+
+impl OrderedFiles {
+    /// The next file. Its bytes come from [`Self::next_bytes`].
+    pub(super) async fn next_file(&mut self) -> Option<Job> {
+        if self.left > SKIPPED_BYTES {
+            self.stream = None;
+        }
+        while self.next_bytes().await.is_some() {}
+        self.stripe = self.jobs.front()?.0.map(|(stripe, _)| stripe);
+        // The other files of a failed stripe are fetched alone, so each gets its own error.
+        if self.stream.is_none() && self.stripe.is_some() && self.stripe != self.failed {
+            self.stream = Some(self.reader.stream_all([]));
+            self.streamed = 0;
+        }
+        if let Some(stream) = &mut self.stream {
+            // The stream fetches each file as soon as it can, so single files would make tiny reads.
+            let end = if self.streamed > STREAMED_FILES * 7 / 8 { self.streamed } else { STREAMED_FILES };
+            let end = end.min(self.jobs.len());
+            self.jobs.range(self.streamed..end).for_each(|(_, job)| stream.add(job.entry.clone()));
+            self.streamed = end - 1;
+        }
+        let (_, job) = self.jobs.pop_front()?;
+        self.left = job.entry.size;
+        Some(job)
+    }
+
+    /// More bytes of the current file. `None` at its end, or if the caller has to fetch the rest alone.
+    pub(super) async fn next_bytes(&mut self) -> Option<Bytes> {
+        let stream = self.stream.as_mut().filter(|_| self.left > 0)?;
+        let bytes = stream.next_of(&mut self.left).await.ok();
+        if bytes.is_none() {
+            self.stream = None;
+            self.failed = self.stripe;
+        }
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stripe_is_followed_by_the_one_in_which_its_last_file_ends() {
+        let mut chains = StripeChains::default();
+        // Stripe 9 has a file that was changed later. Files that share chunks can form a circle.
+        let files = [(1, 1), (9, 9), (1, 2), (2, 3), (3, 1), (4, 4)];
+        let numbers = files.map(|(first, last)| chains.add(StripeId([first; 32]), StripeId([last; 32])));
+        assert_eq!(numbers.map(|number| chains.ranks()[number]), [0, 3, 0, 1, 2, 4]);
+    }
+}
