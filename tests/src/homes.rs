@@ -1,5 +1,7 @@
 //! Friends' homes on the simulated network: a node and a line in each, and a device with a default vault in the first.
 
+pub mod reading;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

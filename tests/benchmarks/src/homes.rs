@@ -1,5 +1,7 @@
 //! A first backup and a restore among homes with 20 Mbit/s up, with and without helpers. Time is virtual.
 
+mod reading;
+
 use std::time::Duration;
 
 use anyhow::Result;
@@ -36,6 +38,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
             figure("bytes down for each byte", restore.others, "x"),
         ]);
     }
+    figures.extend(reading::run(effort)?);
     Ok(figures)
 }
 

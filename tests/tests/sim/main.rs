@@ -14,6 +14,7 @@ mod pause;
 mod promises;
 mod prune;
 mod quota;
+mod reading;
 mod recovery;
 mod repair;
 mod resuming;

@@ -1,0 +1,33 @@
+//! Restores from friends with unequal lines, which also change meanwhile. `tests/bench homes` has the larger sizes.
+
+use potluck_tests::homes::between;
+use potluck_tests::homes::reading::{Friends, ReadJob, attainable};
+use potluck_tests::sim;
+
+use crate::{seconds, seed};
+
+#[test]
+fn a_line_gives_no_more_than_its_shard_of_each_stripe() {
+    assert_eq!(attainable(&[20.0, 20.0, 10.0, 5.0, 1.0], 2), 56.0);
+    assert_eq!(attainable(&[10.0, 100.0, 5.0], 2), 30.0);
+    assert_eq!(attainable(&[100.0, 0.0], 2), 0.0);
+}
+
+#[test]
+fn a_restore_uses_all_lines_and_leaves_one_that_turns_slow() {
+    sim::run(seed(), between(), seconds(3600), async |network| {
+        let mut friends = Friends::new(network, seed(), 5).await.unwrap();
+        // Neighbours in the folder come from different backups.
+        for night in 0..2 {
+            for number in (night..120).step_by(2) {
+                friends.write(&format!("{number:03}"), number, 200_000).unwrap();
+            }
+            friends.back_up().await.unwrap();
+        }
+        friends.set_uplinks(&[6.0, 6.0, 3.0, 1.5, 0.3]).await.unwrap();
+        let steady = friends.read(ReadJob::Restore).await.unwrap();
+        assert!(steady.rate > 0.7 * steady.attainable && steady.fetched < 1.15, "{steady:?}");
+        let slowed = friends.restore_with_change(seconds(5), 1, 0.1).await.unwrap();
+        assert!(slowed.rate > 0.8 * attainable(&[6.0, 3.0, 1.5, 0.3], 2) && slowed.fetched < 1.15, "{slowed:?}");
+    });
+}
