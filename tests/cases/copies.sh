@@ -142,6 +142,68 @@ case_damage_costs_only_its_files_and_is_mended() {
     brings f --from c
 }
 
+# adds NAME [FLAGS]: backs a new file up and updates the copy `c`. `NAME.blocks` lists the new blocks, the largest first.
+adds() {
+    find c/blocks -type f >known
+    head -c 2M /dev/urandom >"f/$1"
+    echo "$1" >"f/$1.txt"
+    potluck backup -q f "${@:2}"
+    potluck copy c
+    find c/blocks -type f | grep -vFf known | xargs ls -S >"$1.blocks"
+}
+
+case_a_state_that_came_before_its_blocks_gives_way_to_the_last_complete_one() {
+    backed_up
+    potluck copy c
+    cp -r f first
+    adds film
+    cp -r f second
+    adds song
+    truncate -s 1M "$(head -n 1 song.blocks)"
+    ends 0 brings second --from c
+    says 'newest state.* is incomplete'
+    stranger restore --flat --target rest --from c --at "$(grep -oP -- '--at \K\S+' "$here.said")" || true
+    same "$(diff -r f rest)" 'Only in f: song'
+    ends 6 stranger check --from c
+    ends 5 stranger ls --certain --from c
+    rm "$(head -n 1 film.blocks)"
+    brings first --from c
+    xargs rm <song.blocks
+    brings first --from c
+    # The nodes have what the copy lacks.
+    ends 0 potluck restore --flat --target all --from c
+    never_says incomplete
+    diff -r f all
+    stop 1
+    brings f --from c --from node1
+    xargs rm -f <film.blocks
+    rm -r f
+    ends 0 stranger recover --yes --from c --target home
+    says 'is incomplete'
+    diff -r first f
+}
+
+case_a_guests_state_that_came_before_its_blocks_gives_way_too() {
+    vault
+    potluck vault join "$(potluck device add night -q)" --home night --no-passphrase
+    potluck backup -q f --home night
+    potluck copy c
+    cp -r f first
+    for name in film song; do adds $name --home night; done
+    cat film.blocks song.blocks | xargs rm
+    ends 0 brings first --from c
+    says 'is incomplete'
+}
+
+case_a_lost_old_block_hides_no_newer_file() {
+    backed_up
+    potluck copy c
+    for name in film song; do adds $name; done
+    rm "$(head -n 1 film.blocks)"
+    stranger restore --flat --target out --from c || true
+    same "$(diff -r f out)" 'Only in f: film'
+}
+
 case_a_full_disk_leaves_the_last_state() {
     needs mounts
     backed_up
@@ -374,6 +436,15 @@ case_a_recovery_gets_the_backup_that_the_cluster_has_forgotten() {
     mkdir c/lock
     recovers
     says 'had lost backups .* has them again'
+}
+
+case_a_recovery_gives_the_cluster_no_state_that_came_before_its_blocks() {
+    forgetful
+    rm -r c/blocks/*
+    echo 1 >f/a
+    recovers
+    says 'newer files may be only in the copy'
+    potluck check
 }
 
 case_a_recovery_says_if_the_cluster_refuses_the_copys_backup() {

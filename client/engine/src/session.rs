@@ -118,6 +118,8 @@ struct Inner {
     outage: Arc<Outage>,
     /// Holds the `folder` of a session that has only copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
+    /// Set if such a session reads an earlier state than the newest. It holds the warning.
+    fallback: OnceLock<String>,
     host: String,
     nightlies: OnceLock<Vec<DeviceId>>,
     profile: Mutex<home::VaultSettings>,

@@ -153,6 +153,9 @@ impl<'a> Context<'a> {
         if certain && !doubts.is_empty() {
             return Err(NotCertain(format!("{}: try again later, or without --certain", doubts.join("; "))).into());
         }
+        if certain && session.fallback_warning().is_some() {
+            return Err(NotCertain("this is not the copy's newest state: try it without --certain".into()).into());
+        }
         for doubt in doubts {
             self.screen.warn(doubt);
         }

@@ -42,8 +42,8 @@ impl Cluster {
     }
 
     /// Takes the heads from them too. The member table must have no nodes.
-    pub(crate) fn read_only_from(&self, sources: Sources) {
-        let sources = self.nearby.only.get_or_init(|| Arc::new(sources));
+    pub(crate) fn read_only_from(&self, sources: Arc<Sources>) {
+        let sources = self.nearby.only.get_or_init(|| sources);
         self.nearby.sources.lock().push(sources.clone());
     }
 

@@ -54,6 +54,8 @@ pub enum CopyError {
     Behind,
     #[error("the disk with {} does not answer. {KEPT}", human::path(.0))]
     Hangs(PathBuf),
+    #[error("a disk with one of these folders does not answer")]
+    Silent,
 }
 
 impl CopyError {
@@ -72,7 +74,7 @@ impl CopyError {
             Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
             Self::Unknown(_) | Self::Ahead(_) | Self::GivenUp(_) | Self::Behind => ExitCode::Damaged,
             Self::Busy(_) => ExitCode::Busy,
-            Self::Full(_) | Self::Io(..) | Self::Hangs(_) => ExitCode::Fault,
+            Self::Full(_) | Self::Io(..) | Self::Hangs(_) | Self::Silent => ExitCode::Fault,
             Self::Lacking(_) | Self::Uncertain(_) => ExitCode::Unavailable,
         }
     }

@@ -218,7 +218,7 @@ impl CopyFolder {
     }
 
     /// The times of its states, oldest first.
-    fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
+    pub(super) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
         let time = |name: String| u64::from_str_radix(&name, 16).ok().filter(|ms| format!("{ms:016x}") == name);
         Ok(names(&self.path.join(STATES))?.into_iter().filter_map(time).collect())
     }

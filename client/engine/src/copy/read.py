@@ -11,6 +11,7 @@ SNAPSHOT is the first digits of an id, 'latest' (the default), or 'present' for 
 TARGET is a new or empty folder. It gets files, folders and symbolic links, with their modes and modification times.
 Owners, extended attributes, set-id bits and special files are left out, and hard links become separate files.
 
+If a copy's newest state is incomplete, the last complete one counts, with a warning.
 The exit code is 1 if anything could not be read or written. A damaged file is named and left out.
 Potluck's client/FORMAT.md, proto/FORMAT.md and node/FORMAT.md define the formats.
 """
@@ -26,8 +27,8 @@ import stat
 import struct
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Container, Iterator
+from contextlib import contextmanager, redirect_stderr, suppress
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -86,6 +87,17 @@ def attempt(what: object) -> Iterator[None]:
     except (Unreadable, OSError, ValueError, OverflowError) as error:
         failures.append(f"{what}: {getattr(error, 'strerror', None) or error}")
         say(failures[-1])
+
+
+@contextmanager
+def quietly() -> Iterator[list[str]]:
+    """Reports nothing. After the block, the list has its failures."""
+    before = len(failures)
+    caught: list[str] = []
+    with redirect_stderr(io.StringIO()), attempt("the vault"):
+        yield caught
+    caught += failures[before:]
+    del failures[before:]
 
 
 class Pointer(NamedTuple):
@@ -353,7 +365,8 @@ class Sources:
         self.keys, self.folders = keys, list(folders)
         self.copies: list[Path] = []
         self.places: dict[bytes, list[Place]] = {}
-        self.heads: set[bytes] = set()
+        self.heads: set[bytes] = set()  # of nodes
+        self.states: dict[Path, list[bytes]] = {}  # the heads in each sound state of a copy
         self.revoked: set[bytes] = set()  # devices, without those that were only retired
         self.stripe, self.rebuilt = lru_cache(4096)(self.find_stripe), lru_cache(8)(self.rebuild)
         for folder in folders:
@@ -365,18 +378,27 @@ class Sources:
 
     def add_copy(self, folder: Path) -> None:
         self.copies.append(folder)
+        has_state = False
         for path in sorted((folder / "states").glob("[0-9a-f]" * 16), reverse=True):
-            with attempt(path):
+            with quietly() if has_state else attempt(path):
                 state = path.read_bytes()
                 need(digest(state[:-32]) == state[-32:], "it is damaged, so the newest backups may be missing")
                 cursor = Cursor(state)
                 need(cursor.take(8) == b"potstate", "it is no state")
                 cursor.version()
                 cursor.take(8)
-                self.heads.update(cursor.fields())
+                self.states[path] = cursor.fields()
                 for revocation in cursor.fields():
                     self.add_revocation(revocation)
-                return
+                has_state = True
+
+    def history(self) -> list[frozenset[bytes]]:
+        """Returns the heads of all folders at the time of each state, newest first and without repeats."""
+        found = []
+        for until in sorted({path.name for path in self.states}, reverse=True) or [""]:
+            last = {path.parent: heads for path, heads in sorted(self.states.items()) if path.name <= until}
+            found.append(frozenset(self.heads.union(*last.values())))
+        return list(dict.fromkeys(found))
 
     def add_node(self, folder: Path) -> None:
         disks = [folder, folder / "store"]
@@ -444,6 +466,16 @@ class Sources:
         shards = [(at.shard, at.path, at.shards_at) for at in places if at.shard is not None and at.shard < k + m]
         shards += [(i, at.path, at.shards_at + i * length) for at in places if at.shard is None for i in range(k)]
         return Stripe(k, length, [cursor.take(32) for _ in range(k + m)], sorted(shards))
+
+    def has(self, name: bytes, length: int) -> bool:
+        """Tells whether so many bytes of a stripe seem to be there, without reading them."""
+        for copy in self.copies:
+            with suppress(OSError):
+                if (copy / "blocks" / name.hex()[:2] / name.hex()).stat().st_size > length:
+                    return True
+        with suppress(Unreadable):
+            return len({place.shard for place in self.places.get(name, [])}) >= self.stripe(name).k
+        return False
 
     def rebuild(self, name: bytes) -> bytes:
         """Returns a stripe's data, from any k shards that match their hashes."""
@@ -543,10 +575,11 @@ def date(time_ms: int) -> str:
 
 
 class Vault:
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: Sources, signed_heads: frozenset[bytes]) -> None:
         self.sources, self.keys = sources, sources.keys
+        self.passed_over: list[Snapshot] = []  # those that only a newer, incomplete state has
         heads = []
-        for signed in sorted(sources.heads):
+        for signed in sorted(signed_heads):
             with attempt("a head of the vault"):
                 cursor = Cursor(signed)
                 cursor.version()
@@ -581,43 +614,53 @@ class Vault:
         cursor.vector()
         return Commit(trees[0], trees[1], cursor.number(8), cursor.field())
 
+    def node(self, node: Reference) -> tuple[int, list[tuple[bytes, Entry]], list[tuple[bytes, int, Reference]]]:
+        """Returns a tree node's height, its entries, and its children with their last keys and numbers of entries."""
+        entries, children = [], []
+        cursor = self.open(node)
+        height, key = cursor.number(1), b""
+        named = [b"node", bytes([height])]
+        for _ in range(cursor.varint()):
+            key = key[: cursor.varint()] + cursor.field()
+            if height:
+                count, child = cursor.subtree()
+                children.append((key, count, child))
+                named.append(field(key) + child.id + varint(count) + varint(child.size))
+            else:
+                entries.append((key, Entry(cursor.field(), cursor.home)))
+                named.append(field(key) + field(entries[-1][1].identity()))
+        need(self.keys.tree_id(b"".join(named)) == node.id, "a list of names has a wrong id")
+        return height, entries, children
+
     def walk(self, node: Reference | None, what: str, below: int = 256) -> Iterator[tuple[bytes, Entry]]:
         """Yields a tree's keys and entries in order. It reports the parts that it cannot read, and goes on."""
         if node is None:
             return
-        entries, children = [], []
         with attempt(what):
-            cursor = self.open(node)
-            height, key = cursor.number(1), b""
-            named = [b"node", bytes([height])]
-            for _ in range(cursor.varint()):
-                key = key[: cursor.varint()] + cursor.field()
-                if height:
-                    count, child = cursor.subtree()
-                    children.append((child, f"{count} names up to {shown(key)}"))
-                    named.append(field(key) + child.id + varint(count) + varint(child.size))
-                else:
-                    entries.append((key, Entry(cursor.field(), cursor.home)))
-                    named.append(field(key) + field(entries[-1][1].identity()))
-            need(height < below and self.keys.tree_id(b"".join(named)) == node.id, "a list of names has a wrong id")
+            height, entries, children = self.node(node)
+            need(height < below, "a list of names has a wrong height")
             yield from entries
-            for child, names in children:
-                yield from self.walk(child, names, height)
+            for key, count, child in children:
+                yield from self.walk(child, f"{count} names up to {shown(key)}", height)
 
     def chunks(self, references: list[Reference], depth: int) -> Iterator[bytes]:
+        for reference in self.chunk_references(references, depth):
+            plain = self.sources.read(reference.pointer)
+            need(digest(plain, self.keys.get("chunk id key")) == reference.id, "a chunk has a wrong id")
+            need(len(plain) == reference.size, "a chunk has a wrong length")
+            yield plain
+
+    def chunk_references(self, references: list[Reference], depth: int) -> Iterator[Reference]:
         for reference in references:
             if depth == 0:
-                plain = self.sources.read(reference.pointer)
-                need(digest(plain, self.keys.get("chunk id key")) == reference.id, "a chunk has a wrong id")
-                need(len(plain) == reference.size, "a chunk has a wrong length")
-                yield plain
+                yield reference
                 continue
             cursor = self.open(reference)
             named = b"list" + cursor.take(1)
             inner = [cursor.reference() for _ in range(cursor.varint())]
             named += b"".join(each.id + each.size.to_bytes(8, "little") for each in inner)
             need(named[4] == depth and self.keys.tree_id(named) == reference.id, "a list of chunks has a wrong id")
-            yield from self.chunks(inner, depth - 1)
+            yield from self.chunk_references(inner, depth - 1)
 
     def guest_entries(self, head: Head) -> Iterator[tuple[bytes, Entry]]:
         """Yields the snapshots in a guest's commit, and in the earlier commits that it links to."""
@@ -668,7 +711,9 @@ class Vault:
             presents = self.presents()
             need(name in presents, f"the present files go by these names: {', '.join(presents) or 'none'}")
             return self.walk(self.commit(presents[name].root).files, "the list of files")
-        found = [each for each in self.snapshots() if name == "latest" or each.id.startswith(name.lower())]
+        found = self.snapshots()
+        if name != "latest":
+            found = [each for each in found + self.passed_over if each.id.startswith(name.lower())]
         need(found, f"there is no snapshot '{name}'; see the command 'snapshots'")
         need(name == "latest" or len({each.id for each in found}) == 1, f"several snapshots begin with '{name}'")
         snapshot = self.latest(found)
@@ -676,6 +721,101 @@ class Vault:
         if name == "latest" and len(found) > 1:
             say(f"this is one of {len(found)} backups. Others may have other folders: see the command 'snapshots'")
         return self.walk(snapshot.files, "the list of files")
+
+
+# ---- the last complete state -----------------------------------------------------------------------------------------
+
+
+class Shortfall(NamedTuple):
+    """What the folders lack of a state. Each kind of loss may hide any number of the next kind."""
+
+    lists: set[str]  # why commits and lists of snapshots cannot be read
+    files: int  # how many cannot be listed, or lack their list of chunks
+    blocks: set[bytes]
+
+    def severity(self) -> tuple[int, int, int]:
+        return len(self.lists), self.files, len(self.blocks)
+
+
+class Survey:
+    """Finds out what a state needs. It reads no contents of files, and reports nothing."""
+
+    def __init__(self, sources: Sources, heads: frozenset[bytes]) -> None:
+        self.sources = sources
+        self.snapshots: list[Snapshot] = []
+        self.roots: list[Reference] = []
+        with quietly() as self.failures:
+            self.vault = Vault(sources, heads)
+            self.snapshots = self.vault.snapshots()
+            self.roots = [snapshot.files for snapshot in self.snapshots if snapshot.files]
+            self.roots += filter(None, (self.vault.commit(head.root).files for head in self.vault.owners))
+
+    def leaves(self) -> dict[Reference, int]:
+        """Returns the leaves of all trees, and the nodes that cannot be read, each with its number of entries."""
+        leaves, met = {}, set()
+        waiting = [(1, root) for root in self.roots]
+        for count, node in waiting:
+            if node in met:
+                continue
+            met.add(node)
+            height = 0
+            with suppress(Unreadable):
+                height, _, children = self.vault.node(node)
+            if height == 0:
+                leaves[node] = count
+            elif height == 1:
+                leaves.update((child, entries) for _, entries, child in children)
+            else:
+                waiting += [(entries, child) for _, entries, child in children]
+        return leaves
+
+    def shortfall(self, skipped: Container[Reference] = ()) -> Shortfall:
+        unlisted: dict[Reference, int] = {}
+        ends: dict[bytes, int] = {}
+        for leaf, count in self.leaves().items():
+            try:
+                entries = [] if leaf in skipped else self.vault.node(leaf)[1]
+            except Unreadable:
+                unlisted[leaf] = count
+                continue
+            for _, entry in entries:
+                try:
+                    for _, _, at in self.vault.chunk_references(entry.references, entry.depth):
+                        ends[at.stripe] = max(ends.get(at.stripe, 0), at.offset + at.length)
+                except Unreadable:
+                    unlisted[entry.references[0]] = 1
+        blocks = {stripe for stripe, end in ends.items() if not self.sources.has(stripe, end)}
+        return Shortfall(set(self.failures), sum(unlisted.values()), blocks)
+
+
+def last_complete(sources: Sources) -> Vault:
+    """Opens the newest state, unless an earlier one lacks less. A loss that both share ends the search."""
+    best, *earlier = sources.history()
+    newest = Survey(sources, best)
+    # Nearly every copy is whole, so the first look is only at what has changed.
+    if not earlier or not any(newest.shortfall(Survey(sources, earlier[0]).leaves())):
+        return Vault(sources, best)
+    chosen = newest
+    least = newest.shortfall()
+    for heads in earlier:
+        survey = Survey(sources, heads)
+        if not survey.roots:
+            continue
+        lacks = survey.shortfall()
+        if (least.lists, least.files) == (lacks.lists, lacks.files) and least.blocks <= lacks.blocks:
+            break
+        if lacks.severity() < least.severity():
+            best, chosen, least = heads, survey, lacks
+        if not any(least):
+            break
+    vault = Vault(sources, best)
+    if chosen is not newest:
+        say("the copy's newest state is incomplete: some of its blocks are missing or damaged. An earlier one counts")
+        known = {snapshot.id for snapshot in chosen.snapshots}
+        vault.passed_over = [snapshot for snapshot in newest.snapshots if snapshot.id not in known]
+        if vault.passed_over:
+            say("to get what is there of a later backup, restore it by its id: see the command 'snapshots'")
+    return vault
 
 
 # ---- commands --------------------------------------------------------------------------------------------------------
@@ -745,12 +885,14 @@ def restore(vault: Vault, name: str, target: Path) -> None:
 
 def run(options: argparse.Namespace) -> None:
     words = options.words.read_bytes().replace(b"\0", b"").decode(errors="ignore") if options.words else ask_words()
-    vault = Vault(Sources(Keys(secret_of(words)), options.folders or [Path(__file__).resolve().parent]))
+    vault = last_complete(Sources(Keys(secret_of(words)), options.folders or [Path(__file__).resolve().parent]))
     if len(vault.owners) > 1:
         say(f"computers wrote at the same time, and their files are not merged: see {', '.join(vault.presents())}")
     if options.command == "snapshots":
         for snapshot in vault.snapshots():
             print(snapshot)
+        for snapshot in vault.passed_over:
+            print(f"{snapshot}  (may lack blocks)")
         for name, head in vault.presents().items():
             with attempt(name):
                 commit = vault.commit(head.root)

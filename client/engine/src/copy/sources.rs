@@ -2,7 +2,7 @@
 //!
 //! Both are files with shards in them. A shard that is missing or damaged is rebuilt from any k others.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
@@ -67,8 +67,10 @@ pub struct Sources {
     vault: VaultId,
     copies: Vec<CopyFolder>,
     pieces: HashMap<StripeId, Vec<Piece>>,
-    /// Those of each folder.
-    heads: Vec<Vec<SignedHead>>,
+    /// The heads of each stopped node.
+    node_heads: Vec<Vec<SignedHead>>,
+    /// The heads of each copy, from the state that is read.
+    copy_heads: Mutex<Vec<Vec<SignedHead>>>,
     table: wire::Table,
     known: Mutex<Lru<StripeId, Arc<Stripe>>>,
 }
@@ -107,8 +109,8 @@ impl Sources {
     /// None yet, for this vault.
     #[must_use]
     pub fn new(vault: VaultId) -> Self {
-        let (copies, pieces, heads, table) = Default::default();
-        Self { vault, copies, pieces, heads, table, known: Mutex::new(Lru::new(KNOWN)) }
+        let (copies, pieces, node_heads, copy_heads, table) = Default::default();
+        Self { vault, copies, pieces, node_heads, copy_heads, table, known: Mutex::new(Lru::new(KNOWN)) }
     }
 
     /// Adds a copy. Returns false if its last state is damaged, so that an earlier one counts.
@@ -118,15 +120,15 @@ impl Sources {
         }
         let saved = copy.last_state(u64::MAX)?.unwrap_or_default();
         let is_last = !copy.has_later(saved.time_ms)?;
-        self.add_heads(saved.heads, &saved.table);
+        self.add_table(&saved.table);
+        self.copy_heads.lock().push(saved.heads);
         self.copies.push(copy);
         Ok(is_last)
     }
 
     /// Adds what one folder says of the vault.
-    pub fn add_heads(&mut self, mut heads: Vec<SignedHead>, table: &wire::Table) {
-        heads.retain(|head| head.vault() == self.vault);
-        self.heads.push(heads);
+    pub fn add_heads(&mut self, heads: Vec<SignedHead>, table: &wire::Table) {
+        self.node_heads.push(heads);
         self.add_table(table);
     }
 
@@ -149,18 +151,39 @@ impl Sources {
 
     /// The heads that count. As in a cluster, one of several folders cannot vouch alone for a revoked device.
     pub(crate) fn heads(&self, table: &MemberTable) -> Vec<SignedHead> {
-        let witnesses = |head: &SignedHead| self.heads.iter().filter(|heads| heads.contains(head)).count();
+        let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
+        let witnesses = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
         let counts = |head: &&SignedHead| {
-            !table.distrusts(self.vault, head.device.device()) || witnesses(head) >= self.heads.len().min(2)
+            !table.distrusts(self.vault, head.device.device()) || witnesses(head) >= folders.len().min(2)
         };
-        self.heads.iter().flatten().filter(counts).filter(|head| table.allows_sweep(head)).cloned().collect()
+        let own = folders.iter().flatten().filter(|head| head.vault() == self.vault);
+        own.filter(counts).filter(|head| table.allows_sweep(head)).cloned().collect()
+    }
+
+    /// The times of the copies' states.
+    pub(crate) fn times(&self) -> Result<BTreeSet<u64>, CopyError> {
+        self.copies.iter().try_fold(BTreeSet::new(), |all, copy| Ok(&all | &copy.times()?))
+    }
+
+    /// Takes each copy's heads from its last state up to this time. Later revocations still count.
+    pub(crate) fn go_to(&self, time_ms: u64) -> Result<(), CopyError> {
+        let heads = self.copies.iter().map(|copy| Ok(copy.last_state(time_ms)?.unwrap_or_default().heads));
+        *self.copy_heads.lock() = heads.collect::<Result<_, CopyError>>()?;
+        Ok(())
+    }
+
+    /// Whether the folders seem to have a stripe of which so many bytes are needed. It goes by the length of a copy's
+    /// file, because opening each would take a spinning disk minutes.
+    pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
+        self.copies.iter().any(|copy| copy.file_of(stripe).metadata().is_ok_and(|file| file.len() > bytes))
+            || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
     /// The heads of the copies' states, each with the time of the first that has it, oldest first.
     pub(crate) fn history(&self) -> Vec<(u64, SignedHead)> {
         let mut states = Vec::from_iter(self.copies.iter().flat_map(CopyFolder::states));
         states.sort_by_key(|state| state.time_ms);
-        let (mut known, mut all) = (std::collections::BTreeSet::new(), Vec::new());
+        let (mut known, mut all) = (BTreeSet::new(), Vec::new());
         for state in states {
             let new = state.heads.into_iter().filter(|head| head.vault() == self.vault && known.insert(head.id()));
             all.extend(new.map(|head| (state.time_ms, head)));

@@ -25,6 +25,13 @@ impl Session {
         self.inner.cluster.is_folders()
     }
 
+    /// A warning for the user, if it reads an earlier state of its folders because the newest is incomplete.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fallback_warning(&self) -> Option<&str> {
+        self.inner.fallback.get().map(String::as_str)
+    }
+
     /// When the newest head was made, a guest's too, in milliseconds since 1970 by its writer's clock.
     #[doc(hidden)]
     pub async fn last_commit_ms(&self) -> Result<u64, SessionError> {

@@ -625,6 +625,7 @@ pub(super) fn assemble(
         readers,
         former: Default::default(),
         scratch: Default::default(),
+        fallback: Default::default(),
         outage,
         host: super::host_name(),
         nightlies: Default::default(),

@@ -131,7 +131,7 @@ impl Folders {
             if let Some(other) = self.copies.iter().find(|copy| copy.vault() != vault) {
                 return Err(NoKey(format!("these words do not open the copy at {}", human::path(other.path()))).into());
             }
-            return Ok(Session::from_folders(env, self.sources(context, vault).await?, Opener::Words(words)).await?);
+            return self.open_alone(context, vault, Opener::Words(words)).await;
         };
         let vault = folder.profile()?.vault;
         if with_cluster {
@@ -153,6 +153,15 @@ impl Folders {
             session.close().await;
             context.screen.warn(format!("only the folders are read, and may lack the newest backups: {why}"));
         }
-        Ok(Session::from_folders(env, self.sources(context, vault).await?, Opener::Device(&folder, passphrase)).await?)
+        self.open_alone(context, vault, Opener::Device(&folder, passphrase)).await
+    }
+
+    async fn open_alone(&self, context: &Context<'_>, vault: VaultId, opener: Opener<'_>) -> anyhow::Result<Session> {
+        let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, opener);
+        let session = waiting(context.screen, "the last complete state in the folders", open).await?;
+        if let Some(warning) = session.fallback_warning() {
+            context.screen.warn(warning);
+        }
+        Ok(session)
     }
 }

@@ -152,7 +152,9 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
-    let (code, of_theft) = (severity(&checked), look_for_thief(context, &session, &state).await);
+    // A sound earlier state does not make a sound copy.
+    let code = if session.fallback_warning().is_some() { ExitCode::Damaged } else { severity(&checked) };
+    let of_theft = look_for_thief(context, &session, &state).await;
     session.close().await;
     Ok(if code == ExitCode::Success { of_theft } else { code })
 }

@@ -1,5 +1,9 @@
 //! Opens a vault from folders alone: copies, and those of stopped nodes. It sends nothing, and changes nothing.
 
+mod fallback;
+
+use std::sync::Arc;
+
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use zeroize::Zeroizing;
@@ -49,10 +53,14 @@ pub(in crate::session) async fn open(
     let session = assemble(env, folder, secrets, (cert, vault_cert), table, profile)?;
     session.inner.fetcher.catalog().do_without();
     *session.inner.scratch.lock() = Some(scratch);
-    session.cluster().read_only_from(sources);
+    let sources = Arc::new(sources);
+    session.cluster().read_only_from(sources.clone());
     if session.read_heads().await?.heads.is_empty() {
         session.close().await;
         return Err(CopyError::NoState.into());
+    }
+    if let Some(warning) = fallback::choose_state(&session, &sources).await? {
+        session.inner.fallback.get_or_init(|| warning);
     }
     Ok(session)
 }

@@ -9,7 +9,7 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 
 use super::{PASS_DEADLINE, STRIPE_DEADLINE, Update, UpdateError, Updated, newest_sweep};
-use crate::copy::{CopyError, CopyFolder, Saved};
+use crate::copy::{CopyError, CopyFolder, Saved, Sources};
 use crate::session::{Progress, Session};
 
 /// The nodes are asked about all stripes if there are no more than this, or if they miss any.
@@ -33,6 +33,13 @@ pub(in crate::session) async fn take_back(session: &Session, copy: &CopyFolder) 
     // A newer state may have pruned much of what the copy has.
     if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {
         return Ok(false);
+    }
+    // A copy may have got its last state without the blocks. Those heads would make the cluster unreadable too.
+    if !lost_heads.is_empty() {
+        let mut sources = Sources::new(session.vault_id());
+        let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
+        session.cluster().read_from(update.on_disk(STRIPE_DEADLINE, open).await?);
+        update.target(&last).await?;
     }
     let mut needed = update.on_disk(PASS_DEADLINE, CopyFolder::stripes).await?;
     needed.retain(|stripe| !last.is_leftover(stripe));
