@@ -46,6 +46,7 @@ pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
 use self::terminal::screen::Screen;
+use crate::machine::awake::StayAwake;
 use crate::{ExitCode, os};
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
@@ -306,6 +307,21 @@ impl Command {
             || matches!(self, Ls(_) | Stat(_) | Snapshots(_) | Find(_) | Diff(_) | Vault(vault::VaultCommand::Move(_)))
     }
 
+    /// Whether it can take hours, and then ends by itself. A mount or a gateway would keep the machine awake for ever.
+    fn is_long_job(&self) -> bool {
+        use vault::VaultCommand::{Move, Recode};
+        match self {
+            #[cfg(feature = "embedded")]
+            Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Leave(_) => true,
+            Self::Backup(_) | Self::Restore(_) | Self::Run(_) | Self::Copy(_) | Self::Dump(_) | Self::Drill(_) => true,
+            Self::Put(_) | Self::Get(_) | Self::Cat(_) | Self::Umount(_) | Self::Vault(Move(_) | Recode(_)) => true,
+            Self::Check(_) | Self::Prune(_) | Self::Forget(_) | Self::Undelete(_) => true,
+            Self::Agent(command) => command.is_long_job(),
+            Self::Mount(command) => !command.mounts(),
+            _ => false,
+        }
+    }
+
     fn is_resident(&self) -> bool {
         matches!(self, Self::Agent(agent) if agent.is_resident())
     }
@@ -359,6 +375,7 @@ fn parse_and_run() -> std::process::ExitCode {
             return std::process::ExitCode::FAILURE;
         }
     };
+    let _awake = arguments.command.is_long_job().then(StayAwake::begin);
     let code = exit_code(runtime.block_on(run(arguments.command, root, &screen)), &screen);
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();

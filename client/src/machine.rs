@@ -4,6 +4,7 @@
 //! reads a terminal or prints. A front end presents the questions, and finds the words for each notice and error.
 
 pub(crate) mod agent;
+pub(crate) mod awake;
 #[cfg(feature = "embedded")]
 mod container;
 #[cfg(feature = "embedded")]

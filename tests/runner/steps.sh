@@ -29,7 +29,7 @@ step_shell() {
     local file first files=()
     command -v python3 >/dev/null || install_packages python3
     need_ruff
-    ruff check --no-cache tests/cases/{listeners,s3_model,page/container}.py
+    ruff check --no-cache tests/cases/{desktop,listeners,s3_model,page/container}.py
     tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page}/*.sh
     while read -r file; do
         [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue

@@ -433,6 +433,8 @@ pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
 #[must_use]
 pub fn clean(program: &Path) -> Command {
     let mut command = Command::new(program);
+    // A job must not ask the real desktop to stay awake.
+    command.envs(["DBUS_SESSION_BUS_ADDRESS", "DBUS_SYSTEM_BUS_ADDRESS"].map(|name| (name, "unix:path=/dev/null")));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
         command.env_remove(name);
     }

@@ -108,6 +108,10 @@ impl Agent {
         }
     }
 
+    pub(super) fn is_long_job(&self) -> bool {
+        matches!(self.command, Some(AgentCommand::Work | AgentCommand::Copy))
+    }
+
     pub(super) fn is_resident(&self) -> bool {
         self.command.is_none()
     }

@@ -6,12 +6,16 @@
 
 #[cfg(all(unix, not(target_os = "macos")))]
 mod freedesktop;
+#[cfg_attr(windows, path = "os/windows_inhibitor.rs")]
+pub(super) mod inhibitor;
 #[cfg(target_os = "macos")]
 mod launchd;
 #[cfg(all(target_os = "macos", feature = "embedded"))]
 pub(crate) mod launchd_node;
 #[cfg_attr(windows, path = "os/windows_power.rs")]
 pub(crate) mod power;
+#[cfg(unix)]
+mod session_bus;
 #[cfg(all(unix, not(target_os = "macos"), feature = "embedded"))]
 pub(crate) mod systemd;
 #[cfg(all(windows, feature = "embedded"))]

@@ -32,7 +32,6 @@ pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
-use crate::os::process::Wakefulness;
 use crate::session::{
     Committed, Draft, ListedSnapshot, OUTAGE, OwnClock, Progress, Session, SessionError, State, Writer, is_loss,
 };
@@ -128,7 +127,6 @@ pub struct Backup<'a> {
 /// A backup that has started. Other backups of the same paths wait until this is dropped.
 pub struct Started {
     _lock: Option<Lock>,
-    _awake: Wakefulness,
     begun: Instant,
     header: Snapshot,
 }
@@ -167,7 +165,7 @@ impl<'a> Backup<'a> {
         };
         self.session.outlast(OUTAGE);
         screened::begin(self.session, self.source);
-        Ok(Started { _lock: lock, _awake: Wakefulness::begin(), begun: Instant::now(), header: self.header() })
+        Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
     }
 
     /// Stores the source and commits the snapshot.

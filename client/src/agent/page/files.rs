@@ -12,6 +12,7 @@ use futures_util::stream;
 use tokio::sync::mpsc;
 
 use super::visit::{Ticket, Visit};
+use crate::machine::awake::StayAwake;
 use crate::session::Reader;
 use crate::tasks::{Unobserved, dump};
 use crate::vault::entry::Kind;
@@ -80,8 +81,10 @@ pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str
             .header(header::CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1));
     }
     let part = part.unwrap_or(0..size);
+    // A film that is paused in the browser keeps its stream open, so only a download keeps the machine awake.
+    let awake = kind.is_none().then(StayAwake::begin);
     // The visit lasts as long as the stream holds it.
-    let file = (source.reader.open(entry.clone()).stream(part.clone()), visit);
+    let file = (source.reader.open(entry.clone()).stream(part.clone()), visit, awake);
     let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));
     Ok(response.header(header::CONTENT_LENGTH, part.end - part.start).body(Body::from_stream(body))?)
 }
@@ -107,6 +110,7 @@ fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Respons
     };
     let (sender, mut pieces) = mpsc::channel(2);
     tokio::spawn(async move {
+        let _awake = StayAwake::begin();
         let packed = dump::zip(parts, Box::new(Pipe(sender.clone())), &Unobserved).await;
         if !packed.is_ok_and(|packed| packed.unlisted.why.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;

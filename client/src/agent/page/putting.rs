@@ -8,6 +8,7 @@ use anyhow::ensure;
 use super::visit::{Item, Opened, Putting, Visit, plainly};
 use crate::archive::{Event, size_of};
 use crate::human;
+use crate::machine::awake::StayAwake;
 use crate::tasks::browse::{Placing, PutBack};
 
 /// Most places and problems that are named.
@@ -23,6 +24,7 @@ pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Op
         putting.insert(Putting::default()).cancel.clone()
     };
     tokio::spawn(async move {
+        let _awake = StayAwake::begin();
         tokio::select! {
             () = cancel.notified() => note(&visit, |it| it.cancelled = true),
             done = Box::pin(all(&visit, &items, &placing)) => if let Err(why) = done {

@@ -22,7 +22,9 @@ use windows_sys::Win32::System::JobObjects::{
     AssignProcessToJobObject, CreateJobObjectW, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE,
     JOBOBJECT_EXTENDED_LIMIT_INFORMATION, JobObjectExtendedLimitInformation, SetInformationJobObject,
 };
-use windows_sys::Win32::System::Power::{GetSystemPowerStatus, SYSTEM_POWER_STATUS};
+use windows_sys::Win32::System::Power::{
+    ES_CONTINUOUS, ES_SYSTEM_REQUIRED, GetSystemPowerStatus, SYSTEM_POWER_STATUS, SetThreadExecutionState,
+};
 use windows_sys::Win32::System::Threading::{GetExitCodeProcess, WaitForSingleObject};
 use windows_sys::Win32::UI::Shell::{
     SEE_MASK_FLAG_NO_UI, SEE_MASK_NOASYNC, SEE_MASK_NOCLOSEPROCESS, SHELLEXECUTEINFOW, ShellExecuteExW,
@@ -91,6 +93,13 @@ pub(crate) fn battery() -> Option<u8> {
     // SAFETY: it only fills the status.
     checked(unsafe { GetSystemPowerStatus(&mut status) }).ok()?;
     (status.ACLineStatus == 0).then_some(status.BatteryLifePercent)
+}
+
+/// Makes or ends this thread's request that an idle machine stays awake. Returns whether the system has taken it.
+pub(crate) fn stay_awake(is_wanted: bool) -> bool {
+    let flags = if is_wanted { ES_CONTINUOUS | ES_SYSTEM_REQUIRED } else { ES_CONTINUOUS };
+    // SAFETY: it takes only flags.
+    unsafe { SetThreadExecutionState(flags) != 0 }
 }
 
 fn execute(verb: &str, file: &OsStr, line: &str, window: i32) -> io::Result<Option<OwnedHandle>> {

@@ -1,7 +1,5 @@
 //! This process's user, and other processes.
 
-use std::process::{Child, Command, Stdio};
-
 use rustix::io::Errno;
 use rustix::process::{Pid, getegid, geteuid, test_kill_process};
 
@@ -28,26 +26,6 @@ pub(crate) fn uptime() -> std::time::Duration {
 /// Whether it is certain that no process has this id.
 pub(crate) fn has_ended(id: i32) -> bool {
     Pid::from_raw(id).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH))
-}
-
-/// Keeps an idle Mac from sleeping, until it is dropped or this process ends.
-pub(crate) struct Wakefulness(Option<Child>);
-
-impl Wakefulness {
-    pub(crate) fn begin() -> Self {
-        let mut keeper = Command::new("/usr/bin/caffeinate");
-        keeper.args(["-i", "-w", &std::process::id().to_string()]);
-        keeper.stdin(Stdio::null());
-        let started = cfg!(target_os = "macos").then(|| keeper.spawn());
-        Self(started.and_then(|it| it.inspect_err(|error| tracing::warn!(%error, "the machine may fall asleep")).ok()))
-    }
-}
-
-impl Drop for Wakefulness {
-    fn drop(&mut self) {
-        // It may have ended at a Ctrl-C.
-        self.0.iter_mut().for_each(|keeper| _ = keeper.kill().and_then(|()| keeper.wait()));
-    }
 }
 
 /// Where programs keep what belongs to this user on this machine.

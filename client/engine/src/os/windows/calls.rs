@@ -12,7 +12,6 @@ use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FileBasicInfo, GetFileInformationByHandle,
     GetFileInformationByHandleEx, SetFileInformationByHandle,
 };
-use windows_sys::Win32::System::Power::{ES_CONTINUOUS, ES_SYSTEM_REQUIRED, SetThreadExecutionState};
 use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, WaitForSingleObject};
 
 const BASIC_LEN: u32 = size_of::<FILE_BASIC_INFO>() as u32;
@@ -51,10 +50,4 @@ pub(crate) fn has_ended(id: i32) -> bool {
         CloseHandle(process);
         has_ended
     }
-}
-
-/// Keeps an idle machine awake until this thread ends.
-pub(super) fn stay_awake() {
-    // SAFETY: it takes only flags.
-    unsafe { SetThreadExecutionState(ES_CONTINUOUS | ES_SYSTEM_REQUIRED) };
 }

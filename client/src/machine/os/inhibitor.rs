@@ -1,0 +1,133 @@
+//! Asks Linux or macOS not to sleep when it is idle.
+//!
+//! On Linux the desktop is asked first, because it has an idle timer of its own. logind's lock `idle` is only for
+//! machines without such a desktop: KDE would keep the screen on for it. The lock `sleep` is never taken, as it also
+//! stands in the way of a suspend that the user wants.
+
+use std::io;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::session_bus::Argument::{self, Number, Text};
+use super::session_bus::{BusObject, SessionBus};
+
+const IS_MACOS: bool = cfg!(target_os = "macos");
+
+/// How long a job runs before anything is asked. A Mac starts a program to tell whether it is on the mains.
+pub(in crate::machine) const FIRST_LOOK: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
+
+const WHO: &str = "Potluck";
+const WHY: &str = "Working on your backups";
+
+/// GNOME's flag against suspending. Its flag against idleness would keep the screen from locking.
+const SUSPEND: u32 = 4;
+const NO_WINDOW: u32 = 0;
+
+const GNOME: BusObject = BusObject {
+    service: "org.gnome.SessionManager",
+    path: "/org/gnome/SessionManager",
+    interface: "org.gnome.SessionManager",
+};
+const KDE_AND_XFCE: BusObject = BusObject {
+    service: "org.freedesktop.PowerManagement",
+    path: "/org/freedesktop/PowerManagement/Inhibit",
+    interface: "org.freedesktop.PowerManagement.Inhibit",
+};
+
+/// Each kind of desktop, with the arguments of its method `Inhibit`.
+const DESKTOPS: [(BusObject, &[Argument]); 2] =
+    [(GNOME, &[Text(WHO), Number(NO_WINDOW), Text(WHY), Number(SUSPEND)]), (KDE_AND_XFCE, &[Text(WHO), Text(WHY)])];
+
+/// A request to stay awake. It ends when this is dropped, or the process is killed.
+pub(in crate::machine) enum Inhibitor {
+    Desktop(DesktopRequest),
+    /// No desktop has answered. A program is started only at the next look, which spares short commands its cost.
+    Pending,
+    Program(KeeperProcess),
+    /// The program has failed too. A desktop may still come.
+    Refused,
+}
+
+impl Inhibitor {
+    pub(in crate::machine) fn take() -> Self {
+        DesktopRequest::make().map_or(Self::Pending, Self::Desktop)
+    }
+
+    /// Asks again if the request has lapsed. A job can outlast a login, or begin before one.
+    pub(in crate::machine) fn renew(&mut self) {
+        if let Self::Desktop(request) = self
+            && request.holds()
+        {
+            return;
+        }
+        if let Some(request) = DesktopRequest::make() {
+            *self = Self::Desktop(request);
+            return;
+        }
+        let kept = match self {
+            Self::Desktop(_) | Self::Pending => KeeperProcess::start().map(|keeper| *self = Self::Program(keeper)),
+            Self::Program(keeper) => keeper.check(),
+            Self::Refused => Ok(()),
+        };
+        if let Err(error) = kept {
+            tracing::warn!(%error, "the machine may fall asleep meanwhile");
+            *self = Self::Refused;
+        }
+    }
+}
+
+/// A desktop keeps the request for as long as the connection is open.
+pub(in crate::machine) struct DesktopRequest {
+    bus: SessionBus,
+    service: &'static str,
+    /// The process that has taken the request, as the bus names it.
+    owner: Vec<u8>,
+}
+
+impl DesktopRequest {
+    fn make() -> Option<Self> {
+        if IS_MACOS {
+            return None;
+        }
+        let mut bus = SessionBus::connect().inspect_err(|error| tracing::trace!(%error, "no session bus")).ok()?;
+        let (service, owner) = DESKTOPS.iter().find_map(|(desktop, arguments)| {
+            let owner = bus.owner_of(desktop.service).ok()?;
+            bus.call(desktop, "Inhibit", arguments)
+                .inspect_err(|error| tracing::debug!(%error, "no inhibitor"))
+                .ok()?;
+            Some((desktop.service, owner))
+        })?;
+        Some(Self { bus, service, owner })
+    }
+
+    fn holds(&mut self) -> bool {
+        self.bus.owner_of(self.service).is_ok_and(|owner| owner == self.owner)
+    }
+}
+
+/// A program of the system that keeps the machine awake while it runs.
+pub(in crate::machine) struct KeeperProcess(Child);
+
+impl KeeperProcess {
+    fn start() -> io::Result<Self> {
+        let mut command = Command::new(if IS_MACOS { "/usr/bin/caffeinate" } else { "systemd-inhibit" });
+        if IS_MACOS {
+            command.args(["-i", "-w", &std::process::id().to_string()]);
+        } else {
+            // `cat` ends when its input is closed, and so with this process.
+            command.args(["--what=idle", "--who", WHO, "--why", WHY, "cat"]);
+        }
+        command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.0.try_wait()?.map_or(Ok(()), |status| Err(io::Error::other(format!("the inhibitor has ended ({status})"))))
+    }
+}
+
+impl Drop for KeeperProcess {
+    fn drop(&mut self) {
+        // It may have ended at a Ctrl-C.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}

@@ -1,0 +1,195 @@
+//! Calls methods on the user's D-Bus, over a connection that stays open. All calls block.
+//!
+//! A program such as `busctl` would close its connection, and a desktop forgets an inhibitor then. This sends only
+//! texts and numbers, and decodes no result. The format is that of the D-Bus Specification, "Message Protocol".
+
+use std::ffi::OsStr;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::os::user_id;
+
+/// How long an answer may take.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Most bytes of a message that is read.
+const MESSAGE_LIMIT: u64 = 64 << 10;
+
+/// The length of the line that accepts a login: `OK`, a blank, 32 digits and the line's end.
+const WELCOME_LEN: usize = 37;
+
+const LITTLE_ENDIAN: u8 = b'l';
+const VERSION: u8 = 1;
+const NO_AUTO_START: u8 = 2;
+
+// The kinds of messages.
+const CALL: u8 = 1;
+const RETURN: u8 = 2;
+const ERROR: u8 = 3;
+
+// The fields of a header, each with its code and its type.
+const PATH: [u8; 4] = *b"\x01\x01o\0";
+const INTERFACE: [u8; 4] = *b"\x02\x01s\0";
+const MEMBER: [u8; 4] = *b"\x03\x01s\0";
+const DESTINATION: [u8; 4] = *b"\x06\x01s\0";
+const SIGNATURE: [u8; 4] = *b"\x08\x01g\0";
+
+const BUS: BusObject =
+    BusObject { service: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
+
+/// Where a call goes.
+pub(super) struct BusObject {
+    pub(super) service: &'static str,
+    pub(super) path: &'static str,
+    pub(super) interface: &'static str,
+}
+
+pub(super) enum Argument {
+    Text(&'static str),
+    Number(u32),
+}
+
+pub(super) struct SessionBus {
+    socket: UnixStream,
+    /// The number of the last call.
+    serial: u32,
+}
+
+impl SessionBus {
+    pub(super) fn connect() -> io::Result<Self> {
+        let mut socket = open_socket()?;
+        socket.set_read_timeout(Some(DEADLINE))?;
+        socket.set_write_timeout(Some(DEADLINE))?;
+        let user = String::from_iter(user_id().to_string().bytes().map(|digit| format!("{digit:02x}")));
+        socket.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
+        let mut welcome = [0; WELCOME_LEN];
+        socket.read_exact(&mut welcome)?;
+        if !welcome.starts_with(b"OK ") {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+        let mut bus = Self { socket, serial: 0 };
+        bus.call(&BUS, "Hello", &[])?;
+        Ok(bus)
+    }
+
+    /// Names the connection that offers a service. It fails if none does.
+    pub(super) fn owner_of(&mut self, service: &'static str) -> io::Result<Vec<u8>> {
+        self.call(&BUS, "GetNameOwner", &[Argument::Text(service)])
+    }
+
+    /// Returns the result, still encoded.
+    pub(super) fn call(
+        &mut self,
+        object: &BusObject,
+        method: &'static str,
+        arguments: &[Argument],
+    ) -> io::Result<Vec<u8>> {
+        self.serial += 1;
+        let sent = self.socket.write_all(&encode_call(self.serial, object, method, arguments));
+        // A late answer must not pass for that of the next call.
+        let answer = sent.and_then(|()| self.answer()).inspect_err(|_| _ = self.socket.shutdown(Shutdown::Both))?;
+        answer.ok_or_else(|| io::Error::other(format!("{} has refused {method}", object.service)))
+    }
+
+    /// The next result, or `None` for a refusal. Signals are skipped.
+    fn answer(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let asked = Instant::now();
+        while asked.elapsed() < DEADLINE {
+            let mut start = [[0; 4]; 4];
+            self.socket.read_exact(start.as_flattened_mut())?;
+            let [[order, kind, ..], body_len, _, fields_len] = start;
+            let number = if order == LITTLE_ENDIAN { u32::from_le_bytes } else { u32::from_be_bytes };
+            let body_at = u64::from(number(fields_len)).next_multiple_of(8);
+            let len = body_at + u64::from(number(body_len));
+            if len > MESSAGE_LIMIT {
+                return Err(ErrorKind::InvalidData.into());
+            }
+            let mut rest = vec![0; len as usize];
+            self.socket.read_exact(&mut rest)?;
+            if matches!(kind, RETURN | ERROR) {
+                return Ok((kind == RETURN).then(|| rest.split_off(body_at as usize)));
+            }
+        }
+        Err(ErrorKind::TimedOut.into())
+    }
+}
+
+fn open_socket() -> io::Result<UnixStream> {
+    let Ok(addresses) = std::env::var("DBUS_SESSION_BUS_ADDRESS") else {
+        // cron sets neither variable.
+        let folder = std::env::var_os("XDG_RUNTIME_DIR").unwrap_or_else(|| format!("/run/user/{}", user_id()).into());
+        return UnixStream::connect(PathBuf::from(folder).join("bus"));
+    };
+    let mut keys = addresses.split(';').filter_map(|it| it.strip_prefix("unix:")).flat_map(|keys| keys.split(','));
+    let socket = keys.find_map(|key| match key.split_once('=')? {
+        ("path", path) => UnixStream::connect(OsStr::from_bytes(&unescaped(path)?)).ok(),
+        #[cfg(target_os = "linux")]
+        ("abstract", name) => {
+            use std::os::linux::net::SocketAddrExt;
+            let address = std::os::unix::net::SocketAddr::from_abstract_name(unescaped(name)?);
+            UnixStream::connect_addr(&address.ok()?).ok()
+        }
+        _ => None,
+    });
+    socket.ok_or_else(|| io::Error::other(format!("nothing answers at {addresses}")))
+}
+
+/// An address may have `%XX` for any byte.
+fn unescaped(value: &str) -> Option<Vec<u8>> {
+    let mut parts = value.split('%');
+    let mut bytes = Vec::from(parts.next()?);
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.as_bytes());
+    }
+    Some(bytes)
+}
+
+fn encode_call(serial: u32, object: &BusObject, method: &'static str, arguments: &[Argument]) -> Vec<u8> {
+    let mut body = Vec::new();
+    arguments.iter().for_each(|argument| argument.append_to(&mut body));
+    let mut fields = Vec::new();
+    for (field, text) in
+        [(PATH, object.path), (INTERFACE, object.interface), (MEMBER, method), (DESTINATION, object.service)]
+    {
+        fields.extend(field);
+        Argument::Text(text).append_to(&mut fields);
+        align(&mut fields, 8);
+    }
+    fields.extend(SIGNATURE);
+    fields.push(arguments.len() as u8);
+    fields.extend(arguments.iter().map(Argument::type_code));
+    fields.push(0);
+    let mut message = vec![LITTLE_ENDIAN, CALL, NO_AUTO_START, VERSION];
+    message.extend([body.len() as u32, serial, fields.len() as u32].map(u32::to_le_bytes).as_flattened());
+    message.extend(fields);
+    align(&mut message, 8);
+    message.extend(body);
+    message
+}
+
+impl Argument {
+    fn type_code(&self) -> u8 {
+        match self {
+            Self::Text(_) => b's',
+            Self::Number(_) => b'u',
+        }
+    }
+
+    fn append_to(&self, bytes: &mut Vec<u8>) {
+        align(bytes, 4);
+        match self {
+            Self::Text(text) => bytes.extend([&(text.len() as u32).to_le_bytes(), text.as_bytes(), &[0]].concat()),
+            Self::Number(number) => bytes.extend(number.to_le_bytes()),
+        }
+    }
+}
+
+fn align(bytes: &mut Vec<u8>, multiple: usize) {
+    bytes.resize(bytes.len().next_multiple_of(multiple), 0);
+}
