@@ -19,6 +19,7 @@ Potluck's client/FORMAT.md, proto/FORMAT.md and node/FORMAT.md define the format
 from __future__ import annotations
 
 import argparse
+import errno
 import getpass
 import io
 import os
@@ -28,10 +29,14 @@ import struct
 import sys
 import time
 from collections.abc import Container, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, redirect_stderr, suppress
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
+
+if sys.platform == "darwin":
+    import fcntl
 
 try:
     import zstandard
@@ -51,6 +56,7 @@ SHARD_RECORD, HEAD_RECORD, TABLE_RECORD = 1, 2, 3
 RECORD = struct.Struct("<8sHBB4xIII24xQ8sQ8x32s16s32s32s")  # the header of a record in a node's log
 BLOCK_BYTES, ALIGNED_BYTES, MAX_CHUNK_BYTES = 4096, 128 << 10, 8 << 20
 LAST_EPOCH, RETIRED, DAY_MS = 4095, b"\xff" * 8, 86_400_000
+SYNC_BATCH, SYNC_THREADS = 128, 32  # macOS allows 256 open files
 
 # ---- errors and bytes ------------------------------------------------------------------------------------------------
 
@@ -855,31 +861,79 @@ def set_metadata(path: Path, entry: Entry) -> None:
         path.chmod(entry.mode & (0o777 | stat.S_ISVTX))
 
 
+def sync(descriptor: int, is_last: bool) -> None:
+    try:
+        os.fsync(descriptor)
+        if sys.platform == "darwin" and is_last:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # Only this empties the disk's own cache.
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY):  # Some shares have no such call.
+            raise
+    finally:
+        os.close(descriptor)
+
+
+class SyncBatch:
+    """Files and folders that wait for their sync. Syncs that run at the same time share their writes to the disk."""
+
+    def __init__(self) -> None:
+        self.waiting: list[tuple[Path, int]] = []
+        self.threads = ThreadPoolExecutor(SYNC_THREADS)
+
+    def add(self, path: Path, entry: Entry | None) -> None:
+        """Sets the metadata too. It opens the path first, since the new mode may forbid that."""
+        if len(self.waiting) >= SYNC_BATCH:
+            self.flush()
+        if os.name != "nt" or not path.is_dir():  # Python cannot open a folder on Windows.
+            self.waiting.append((path, os.open(path, os.O_WRONLY if os.name == "nt" else os.O_RDONLY)))
+        if entry:
+            set_metadata(path, entry)
+
+    def flush(self) -> None:
+        for group, is_last in (self.waiting[:-1], False), (self.waiting[-1:], True):
+            for path, synced in [(path, self.threads.submit(sync, opened, is_last)) for path, opened in group]:
+                with attempt(f"{path} may not be on the disk"):
+                    synced.result()
+        self.waiting.clear()
+
+
 def restore(vault: Vault, name: str, target: Path) -> None:
     for source in vault.sources.folders:
         need(not target.resolve().is_relative_to(source.resolve()), f"choose a target outside {source}")
     need(not target.exists() or not any(target.iterdir()), f"{target} is not empty; choose a new folder")
     files, count = vault.files(name), 0
+    above = [path.parent for path in (target, *target.parents) if not path.exists()]
     target.mkdir(0o700, parents=True, exist_ok=True)
-    later = []
+    folders: dict[Path, Entry | None] = {target: None}
+    links = []
+    batch = SyncBatch()
     for key, entry in files:
         with attempt(shown(key)):
             path = local_path(target, key)
-            (path if entry.kind == FOLDER else path.parent).mkdir(parents=True, exist_ok=True)
+            folder = path if entry.kind == FOLDER else path.parent
+            folder.mkdir(parents=True, exist_ok=True)
+            while folder not in folders:
+                folders[folder] = None
+                folder = folder.parent
             if entry.kind == FILE:
                 write_file(vault, path, entry)
                 count += 1
-                set_metadata(path, entry)
-            elif entry.kind in (FOLDER, LINK):
-                later.append((key, path, entry))
+                batch.add(path, entry)
+            elif entry.kind == FOLDER:
+                folders[path] = entry
+            elif entry.kind == LINK:
+                links.append((key, path, entry))
             else:
                 say(f"{shown(key)}: a pipe, socket or device is left out")
     # No link exists until all files and folders do, so nothing is written through one. Folders follow their contents.
-    for key, path, entry in reversed(later):
+    for key, path, entry in links:
         with attempt(shown(key)):
-            if entry.kind == LINK:
-                path.symlink_to(os.fsdecode(entry.tags.get(INLINE, b"")))
+            path.symlink_to(os.fsdecode(entry.tags.get(INLINE, b"")))
             set_metadata(path, entry)
+    for path in sorted(folders, reverse=True) + [path for path in above if os.access(path, os.R_OK)]:
+        with attempt(path):
+            batch.add(path, folders.get(path))
+    batch.flush()
     say(f"restored {count} files to {target}" + (f", with {len(failures)} errors" if failures else ""))
 
 
