@@ -18,7 +18,7 @@ pub(crate) use self::system::{
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(unix)]
-pub(crate) use self::unix::{IS_LINUX, leave_terminal};
+pub(crate) use self::unix::{IS_LINUX, leave_terminal, replace_with_mode};
 #[cfg(windows)]
 use self::windows as system;
 

@@ -102,12 +102,37 @@ pub fn make_inner_folder(folder: &Path) -> io::Result<()> {
 /// Creates a vault's folder and its missing parents, open to their owner only. A vault that root sets up belongs to
 /// root, so that nobody else gets its keys. The new parents go to the user, who needs them too.
 pub fn make_folder(folder: &Path) -> io::Result<()> {
-    let is_missing = |above: &&Path| above.file_name().is_some() && !above.exists();
-    for above in folder.ancestors().skip(1).take_while(is_missing).collect::<Vec<_>>().into_iter().rev() {
+    let missing = missing_folders(folder);
+    for above in missing.iter().skip(1).rev() {
         os::make_private_folder(above)?;
         os::hand_over(&os::open_folder(above)?, above);
     }
-    os::make_private_folder(folder)
+    os::make_private_folder(folder)?;
+    missing.into_iter().try_for_each(sync_name)
+}
+
+/// Creates a folder and its missing parents durably, with the usual permissions.
+pub fn make_plain_folder(folder: &Path) -> io::Result<()> {
+    let missing = missing_folders(folder);
+    fs::create_dir_all(folder)?;
+    missing.into_iter().try_for_each(sync_name)
+}
+
+/// This folder and those above it, as far as they do not exist.
+fn missing_folders(folder: &Path) -> Vec<&Path> {
+    folder.ancestors().take_while(|above| above.file_name().is_some() && !above.exists()).collect()
+}
+
+/// Makes the creation, renaming or removal of `path` durable, by a sync of the folder that holds it.
+///
+/// It succeeds without a sync where none is possible: in a folder that the user may add to but not open, and on a share
+/// that has no such call.
+pub fn sync_name(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match sync_folder(&path.with_file_name(".")) {
+        Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Makes a file's bytes durable, also on a disk that lacks the system's strongest way.

@@ -29,7 +29,7 @@ step_shell() {
     local file first files=()
     command -v python3 >/dev/null || install_packages python3
     need_ruff
-    ruff check --no-cache tests/cases/{desktop,listeners,s3_model,page/container}.py
+    ruff check --no-cache tests/cases/{desktop,listeners,s3_model,unsynced,page/container}.py
     tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page}/*.sh
     while read -r file; do
         [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue
@@ -191,6 +191,7 @@ step_released() {
 step_reader() {
     local reader=client/engine/src/copy/read.py tools=target/reader/bin
     command -v zstd >/dev/null || install_packages zstd
+    command -v strace >/dev/null || install_packages strace
     need_reader_packages
     $tools/ruff check --no-cache --target-version py39 --line-length 120 --extend-select E501 $reader
     $tools/mypy --strict --cache-dir target/reader/cache $reader

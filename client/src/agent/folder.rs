@@ -57,7 +57,7 @@ impl AgentFolder {
 
     /// Opens a file there, and keeps what is in it.
     pub(crate) fn open(&self, name: &str) -> io::Result<File> {
-        os::make_private_folder(&self.0)?;
+        durable::make_folder(&self.0)?;
         os::private_file().read(true).write(true).create(true).truncate(false).open(self.0.join(name))
     }
 
@@ -138,7 +138,7 @@ impl AgentFolder {
     /// Pauses for so long; zero resumes. Returns the end, and why this machine's node will not hear of it.
     pub(crate) fn pause(&self, time: Duration) -> io::Result<(u64, Option<io::Error>)> {
         let until_ms = if time.is_zero() { 0 } else { now_ms().saturating_add(time.as_millis() as u64) };
-        os::make_private_folder(&self.0)?;
+        durable::make_folder(&self.0)?;
         durable::replace(&self.path(PAUSE), until_ms.to_string().as_bytes())?;
         #[cfg(feature = "embedded")]
         return Ok((until_ms, crate::machine::node::pause(&self.0.with_file_name(""), until_ms, now_ms()).err()));

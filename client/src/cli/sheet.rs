@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use potluck_proto::durable;
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
@@ -155,8 +156,8 @@ impl NewSheet {
     }
 
     pub(crate) fn write_text(mut self, text: &str) -> anyhow::Result<()> {
-        let written = self.file.write_all(text.as_bytes()).and_then(|()| potluck_proto::durable::sync_all(&self.file));
-        written.with_context(|| {
+        let written = self.file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&self.file));
+        written.and_then(|()| durable::sync_name(&self.path)).with_context(|| {
             let path = self.path.display();
             format!("the recovery sheet cannot be written to {path}: show it with 'potluck vault sheet'")
         })?;

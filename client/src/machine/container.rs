@@ -26,5 +26,6 @@ pub(super) fn start(data: &Path) -> io::Result<()> {
 }
 
 pub(super) fn stop(data: &Path) -> io::Result<()> {
-    std::fs::remove_file(switch(data)).or_else(|error| if switch(data).exists() { Err(error) } else { Ok(()) })
+    std::fs::remove_file(switch(data)).or_else(|error| if switch(data).exists() { Err(error) } else { Ok(()) })?;
+    if data.exists() { durable::sync_name(&switch(data)) } else { Ok(()) }
 }

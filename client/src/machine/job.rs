@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use potluck_proto::durable;
 use potluck_proto::os::canonical;
 
 use super::error::{MachineError, step, unwritten};
@@ -63,12 +64,16 @@ impl Job {
 
     /// Writes the units.
     pub(crate) fn install(&self) -> Result<(), MachineError> {
-        for (place, unit) in self.units()? {
-            let written = std::fs::create_dir_all(place.with_file_name("")).and_then(|()| std::fs::write(&place, unit));
-            written.map_err(unwritten(&place))?;
-        }
-        Ok(())
+        self.units()?.iter().try_for_each(|(place, unit)| write_unit(place, unit))
     }
+}
+
+/// Writes a unit, a desktop entry or a job of launchd durably. systemd would take an empty unit for a masked one.
+pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), MachineError> {
+    // The user may keep such files elsewhere, behind links.
+    let file = canonical(place).ok().filter(|file| file.is_file()).unwrap_or_else(|| place.into());
+    let made = durable::make_plain_folder(&file.with_file_name(""));
+    made.and_then(|()| durable::publish(&file, text.as_bytes())).map_err(unwritten(place))
 }
 
 /// The folder that this variable names, or else its `usual` place in the user's home.

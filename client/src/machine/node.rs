@@ -4,6 +4,7 @@
 //! work on a node is done by `potluck node` in another process, through sudo where the folder demands it.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -58,7 +59,9 @@ pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<
     let Some(data) = own_node(home) else { return Ok(()) };
     let text = until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string();
     if data == service_data() {
-        return fs::write(service::pause_file(), text);
+        // The user owns this file but not its folder, and so cannot replace it.
+        let mut file = File::create(service::pause_file())?;
+        return file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&file));
     }
     // In a container, the node's user owns this folder, and could put a link there.
     durable::publish(&data.join(potluck_node::core::PAUSE), text.as_bytes())

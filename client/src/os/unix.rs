@@ -1,14 +1,15 @@
 //! Linux and macOS.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use potluck_proto::durable;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;
 
@@ -186,9 +187,17 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
     path.metadata().map(|it| it.ino()).ok() == file.metadata().map(|it| it.ino()).ok()
 }
 
+/// Replaces a file durably. The mode is set before the sync, or a power cut could leave a program that cannot be run.
+pub(crate) fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    durable::replace_by(path, |file| {
+        file.write_all(contents)?;
+        file.set_permissions(fs::Permissions::from_mode(mode))
+    })
+}
+
 /// Makes a name that stands for a folder elsewhere.
 pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
-    std::os::unix::fs::symlink(folder, name)
+    std::os::unix::fs::symlink(folder, name).and_then(|()| durable::sync_name(name))
 }
 
 pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {

@@ -116,6 +116,7 @@ impl CopyFolder {
         if names(path)?.iter().any(|name| !name.starts_with(MARK) && !name.starts_with('.')) {
             return Err(CopyError::NotEmpty(path.into()));
         }
+        durable::sync_name(path).map_err(CopyError::at(path))?;
         durable::publish(&path.join(MARK), mark_of(vault).as_bytes()).map_err(CopyError::at(path))?;
         Ok(Self { path: path.into(), vault })
     }

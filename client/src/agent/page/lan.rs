@@ -8,8 +8,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use potluck_proto::durable;
 use potluck_proto::sync::Mutex;
-use potluck_proto::{durable, os};
 use potluck_web::Bounded;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::net::TcpListener;
@@ -44,7 +44,7 @@ impl Lan {
         let (chain, key) = (folder.path(CERTIFICATE), folder.path(KEY));
         if !chain.exists() {
             let own = rcgen::generate_simple_self_signed(["potluck".into()]).map_err(io::Error::other)?;
-            os::make_private_folder(&chain.with_file_name(""))?;
+            durable::make_folder(&chain.with_file_name(""))?;
             let marked = format!("{}\n{}", Secret::GATEWAY_MARK, own.signing_key.serialize_pem());
             durable::replace(&key, marked.as_bytes())?;
             durable::replace(&chain, own.cert.pem().as_bytes())?;

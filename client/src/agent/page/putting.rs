@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use potluck_proto::durable;
 
 use super::visit::{Item, Opened, Putting, Visit, plainly};
 use crate::archive::{Event, size_of};
@@ -68,7 +69,7 @@ async fn one(visit: &Visit, opened: &Opened, item: &Item, placing: &Placing) -> 
     let (source, key, entry) = opened.find(item).await?;
     let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
     let target = task.target(&key, &entry).await.map_err(anyhow::Error::msg)?;
-    target.parent().map(std::fs::create_dir_all).transpose()?;
+    target.parent().map(durable::make_plain_folder).transpose()?;
     let reporter = |event: Event<'_>| match event {
         Event::Advanced(bytes) => note(visit, |it| it.bytes += bytes),
         Event::LeftOut { path, reason, .. } => {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use crate::machine::error::{MachineError, step, unwritten};
+use crate::machine::error::{MachineError, step};
 use crate::machine::job::{self, for_systemd, user_folder};
 
 pub(super) const SERVICE_DATA: &str = "/var/lib/potluck";
@@ -79,11 +79,7 @@ impl Login {
         at_login: bool,
         as_service: bool,
     ) -> Result<(), MachineError> {
-        let write = |path: PathBuf, text: String| {
-            let written =
-                fs::create_dir_all(path.with_file_name("")).and_then(|()| fs::write(&path, mark(&self.home) + &text));
-            written.map_err(unwritten(&path))
-        };
+        let write = |path: PathBuf, text: String| job::write_unit(&path, &(mark(&self.home) + &text));
         let line = |quote: fn(&str) -> String, verb: &str| {
             format!("{} --home {} {verb}", quote(&program.to_string_lossy()), quote(&self.home.to_string_lossy()))
         };

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::machine::error::{MachineError, step, unwritten};
-use crate::machine::job::launchd_job;
+use crate::machine::error::{MachineError, step};
+use crate::machine::job::{launchd_job, write_unit};
 
 /// It starts at login, and again after a failure.
 const RESIDENT: &str = "<key>RunAtLoad</key>\n  <true/>\n  <key>ThrottleInterval</key>\n  <integer>30</integer>\n  \
@@ -50,7 +50,7 @@ impl Resident {
     pub(super) fn install(&self, words: &[&Path]) -> Result<(), MachineError> {
         let words = words.iter().map(|word| word.display().to_string());
         let (file, text) = (self.file(), launchd_job(&self.0, words, RESIDENT, &user_home().to_string_lossy()));
-        fs::create_dir_all(file.with_file_name("")).and_then(|()| fs::write(&file, text)).map_err(unwritten(&file))
+        write_unit(&file, &text)
     }
 
     /// Whether launchd knows it, and it has not ended.

@@ -2,8 +2,7 @@
 //!
 //! Only installing and removing it need an administrator. launchd starts it again whenever it ends.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -18,6 +17,7 @@ use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::job::launchd_job;
 use crate::machine::service::{ServiceNotice, erase_node, run, update_for};
 use crate::machine::waiting::{FOR_NODE, patiently};
+use crate::os::replace_with_mode;
 
 pub(in crate::machine) const USES_SUDO: bool = false;
 
@@ -27,7 +27,8 @@ const PROMPT: &str = "Potluck sets its node up as a daemon. The Mac's password o
 const THROTTLED: Duration = Duration::from_secs(15);
 
 /// The administrator's scripts. They get the file, the label and the file's text. A job ends some time after `bootout`.
-const INSTALL: &str = r#"umask 022; printf %s "$3" >"$1" || exit; /bin/launchctl bootout "system/$2" 2>/dev/null
+const INSTALL: &str = r#"umask 022; printf %s "$3" >"$1.new" && /bin/sync && /bin/mv -f "$1.new" "$1" || exit
+/bin/sync; /bin/launchctl bootout "system/$2" 2>/dev/null
 for try in $(seq 30); do /bin/launchctl bootstrap system "$1" 2>/dev/null && exit; sleep 1; done
 /bin/launchctl bootstrap system "$1""#;
 const REMOVE: &str = r#"/bin/launchctl bootout "system/$2" 2>/dev/null; rm -f "$1""#;
@@ -120,9 +121,7 @@ pub(crate) fn prepare(_: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(),
     let (data, copy) = (service_data(), program());
     durable::make_folder(&data).map_err(unwritten(&data))?;
     if let Some(bytes) = update_for(&copy, &tell)? {
-        durable::replace(&copy, &bytes)
-            .and_then(|()| fs::set_permissions(&copy, Permissions::from_mode(0o755)))
-            .map_err(unwritten(&copy))?;
+        replace_with_mode(&copy, &bytes, 0o755).map_err(unwritten(&copy))?;
         if at_login().is_active() { at_login().start(true)? } else { stop()? }
     }
     Ok(())

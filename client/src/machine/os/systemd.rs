@@ -3,7 +3,6 @@
 //! A unit from a package, or one that the administrator has written, is used as it is.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,6 +12,7 @@ use potluck_proto::durable;
 use super::freedesktop::SERVICE_DATA;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::service::{ServiceNotice, erase_node, is_newer, replacement, run};
+use crate::os::replace_with_mode;
 
 const UNIT: &str = "potluck-node.service";
 const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
@@ -67,9 +67,8 @@ fn call(program: &str, words: &[&str]) -> Result<(), MachineError> {
 
 fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
     let path = Path::new(path);
-    let written = fs::create_dir_all(path.with_file_name("")).and_then(|()| durable::replace(path, contents));
-    let written = written.and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)));
-    written.map_err(unwritten(path))
+    let made = durable::make_plain_folder(&path.with_file_name(""));
+    made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(unwritten(path))
 }
 
 /// Removes the files that [`prepare`] has written, but not the program.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_node::store::segments::disk::shelves::SHELF;
+use potluck_proto::durable;
 use potluck_proto::os::when_free;
 use potluck_proto::os::windows::{SERVICE, access};
 use windows_service::service::{
@@ -154,12 +155,13 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
 /// A program that runs can be renamed, but not replaced or removed.
 fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
     let (folder, draft) = (program.with_file_name(""), program.with_extension("new"));
-    fs::create_dir_all(&folder)?;
+    durable::make_plain_folder(&folder)?;
     File::create(&draft).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
     if program.exists() {
         when_free(|| fs::rename(program, program.with_extension(format!("{:08x}.old", rand::random::<u32>()))))?;
     }
     when_free(|| fs::rename(&draft, program))?;
+    durable::sync_name(program)?;
     let old = folder
         .read_dir()?
         .flatten()

@@ -14,7 +14,9 @@ fn file(session: &Session, host: &str) -> PathBuf {
 }
 
 pub(super) fn note(session: &Session, host: &str) {
-    if let Err(error) = durable::open_empty(&file(session, host)) {
+    if !is_noted(session, host)
+        && let Err(error) = durable::replace(&file(session, host), b"")
+    {
         tracing::warn!(%error, "cannot note that this computer has made a backup");
     }
 }

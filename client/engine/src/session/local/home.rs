@@ -641,7 +641,9 @@ impl VaultFolder {
         for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
-                _ => {}
+                Err(_) => {}
+                // An index that came back after a power cut would name chunks that are gone.
+                Ok(()) => durable::sync_name(&path).map_err(io_at(&path))?,
             }
         }
         Ok(())

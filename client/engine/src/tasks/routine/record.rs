@@ -106,7 +106,7 @@ impl Record {
     /// Notes that it is no longer.
     pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), RecordError> {
         let path = Self::path(vault, profile)?;
-        fs::remove_file(&path).map_err(at(&path))
+        fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(at(&path))
     }
 
     /// Carries a profile's record over to the device that backs up from now on, so that a stop still shows. If the

@@ -44,8 +44,6 @@ impl Locked {
     pub(super) fn take(path: &Path) -> io::Result<Option<Self>> {
         if !path.exists() {
             durable::make_folder(path)?;
-            // Its parent may be new too.
-            std::path::absolute(path)?.ancestors().skip(1).take(2).try_for_each(durable::sync_folder)?;
         }
         let lock = durable::open(&path.join("lock"))?;
         match lock.try_lock() {
@@ -77,7 +75,11 @@ impl Disk for Locked {
 
     fn keep(&self, name: &str) -> io::Result<()> {
         let (file, kept) = (self.path.join(name), self.path.join(name).with_extension("kept"));
-        if kept.exists() { Ok(()) } else { fs::hard_link(&file, &kept).or_else(|_| fs::copy(&file, &kept).map(drop)) }
+        if !kept.exists() && fs::hard_link(&file, &kept).is_err() {
+            durable::replace_by(&kept, |copy| io::copy(&mut File::open(&file)?, copy).map(drop))?;
+        }
+        // The journal lets go of the original next.
+        self.sync()
     }
 
     fn sync(&self) -> io::Result<()> {
