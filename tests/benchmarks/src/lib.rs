@@ -50,6 +50,7 @@ const BENCHES: &[Bench] = &[
     ("club", club::large_node),
     ("twelve", club::twelve),
     ("lines", club::lines::run),
+    ("lines-unequal", club::lines::unequal),
     ("members", members::run),
     ("transport", transport::run),
     ("epochs", epochs::run),

@@ -1,7 +1,7 @@
 //! The repair of a dead node between homes, against what their lines allow. It runs in virtual time.
 //!
 //! The node that rebuilds a shard holds one of the k that it needs. So k shards cross an uplink: k - 1 to it, and the
-//! new one from it. The floor spreads them evenly over all lines.
+//! new one from it. The floor keeps all lines busy.
 
 use std::time::Duration;
 
@@ -25,6 +25,16 @@ const NODES: usize = 5;
 const LIMIT: Duration = Duration::from_secs(6 * 3600);
 
 pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
+    repair(effort, [UPLINK; NODES], Some(Goal::AtMost(1.25)))
+}
+
+/// The survivors have 20, 20, 10 and 5 Mbit/s.
+pub(crate) fn unequal(effort: Effort) -> Result<Vec<Figure>> {
+    repair(effort, [UPLINK, UPLINK, UPLINK / 2, UPLINK / 4, UPLINK], None)
+}
+
+/// The last node dies. The `uplinks` are in bytes per second.
+fn repair(effort: Effort, uplinks: [u64; NODES], goal: Option<Goal>) -> Result<Vec<Figure>> {
     let (scheme, stripes) = (Scheme::new(2, 2)?, effort.bytes(2_000_000_000, 400_000_000) / (2 * SHARD as u64));
     sim::run(1, between(), LIMIT, async move |network| {
         network.limit_packets(1472);
@@ -35,7 +45,9 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
             writer.put(scheme, scheme.k() * SHARD).await?;
             writer.put.clear();
         }
-        (0..NODES).for_each(|number| cluster.network.limit_uplink(cluster.ip(number), UPLINK, UPLINK / 10));
+        for (number, uplink) in uplinks.into_iter().enumerate() {
+            cluster.network.limit_uplink(cluster.ip(number), uplink, uplink / 10);
+        }
         tokio::time::sleep(Duration::from_secs(120)).await;
         let lost = cluster.store(NODES - 1).usage().shards;
         cluster.destroy(NODES - 1).await;
@@ -49,14 +61,12 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
         let a_shard = began.elapsed().as_secs_f64() / (to - from) as f64;
         cluster.until("all is rebuilt", LIMIT, |it| rebuilt(it) >= lost).await?;
         let (shown, took) = (shown_ms as f64 / 1e3, began.elapsed().as_secs_f64());
-        let floor = (scheme.k() * SHARD) as f64 / ((NODES - 1) as u64 * UPLINK) as f64;
+        let floor = (scheme.k() * SHARD) as f64 / uplinks[..NODES - 1].iter().sum::<u64>() as f64;
         let days = |a_shard: f64| a_shard * 4e12 / SHARD as f64 / 86_400.0;
         Ok(vec![
             plain("shards rebuilt", lost as f64, ""),
-            Figure {
-                goal: Some(Goal::AtMost(1.25)),
-                ..bounded("4 TB at that pace", days(a_shard), "days", days(floor))
-            },
+            Figure { goal, ..bounded("4 TB at that pace", days(a_shard), "days", days(floor)) },
+            plain("the last nine tenths, with the end", took, "s"),
             bounded("the factor between the time shown and taken", (shown / took).max(took / shown), "", 2.0),
         ])
     })
