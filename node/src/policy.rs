@@ -8,6 +8,7 @@ pub mod excess;
 pub mod failed_audits;
 pub mod grace;
 pub mod ledger;
+pub(crate) mod lines;
 pub mod locations;
 pub mod moves;
 pub mod plan;

@@ -9,7 +9,7 @@ use potluck_proto::id::{NodeId, StripeId};
 use super::grace::Urgency;
 
 /// Most stripes that are taken at once.
-const TOGETHER: usize = 64;
+pub(crate) const TOGETHER: usize = 64;
 
 /// The stripes that are due for repair.
 #[derive(Debug)]

@@ -19,8 +19,18 @@ use crate::policy::moves::Assessed;
 
 /// Tells the ledger, and each stripe's holders and homes, which nodes hold other shards than before.
 pub(super) async fn moved(core: &Core, ledger: &mut Ledger, found: &Assessed, changes: NodesByStripe) {
+    let changes = Vec::from_iter(changes.into_iter().map(|(stripe, changed)| (found, stripe, changed)));
+    moved_after_looks(core, ledger, changes).await;
+}
+
+/// The same for stripes that each come with their own look.
+pub(super) async fn moved_after_looks(
+    core: &Core,
+    ledger: &mut Ledger,
+    changes: Vec<(&Assessed, StripeId, BTreeSet<NodeId>)>,
+) {
     let (at, mut news) = (core.situation(), BTreeMap::<NodeId, Vec<wire::Moved>>::new());
-    for (stripe, changed) in changes.into_iter().filter(|(_, changed)| !changed.is_empty()) {
+    for (found, stripe, changed) in changes.into_iter().filter(|(.., changed)| !changed.is_empty()) {
         let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
         let told = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
         ledger.locations.doubt(stripe, changed);

@@ -18,7 +18,7 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
@@ -27,19 +27,21 @@ use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::budget::{shard_cost, stretch};
 use crate::policy::ledger::Outcome;
+use crate::policy::lines::{MOST_SLOTS, SourceLines};
 use crate::policy::moves::Assessed;
 use crate::policy::plan::{Condition, Plan, Step};
 use crate::policy::refusals::Refused;
 use crate::store::{Check, ShardKey, StoreError, VaultTag};
 
-/// Stripes fetched at once. Each takes up to 16 MiB of memory.
-const FETCHED_AT_ONCE: usize = 2;
+/// Slots for the stripes that are fetched at once, and as many for those that are placed: two of 16 MiB, or four small
+/// ones. With k = 2 a stripe comes over one line only, so two would leave lines idle.
+const TRANSFER_SLOTS: usize = 2 * MOST_SLOTS as usize;
 
-/// Shards placed at once. With more going to one node, its first proof would queue behind them and seem evaded.
-const PLACED_AT_ONCE: usize = 2;
+/// Shards placed on one node at once. With more, its first proof would queue behind them and seem evaded.
+const PLACED_ON_ONE: usize = 2;
 
-/// Stripes that are repaired at once: some are placed while others are fetched.
-const STRIPES_AT_ONCE: usize = FETCHED_AT_ONCE + PLACED_AT_ONCE;
+/// Slots for the stripes that are in memory, and so their greatest number. Some are placed while others are fetched.
+pub(super) const STRIPES_AT_ONCE: usize = 2 * TRANSFER_SLOTS;
 
 /// Bytes of idle buffers kept for rebuilt shards.
 const POOL_LIMIT: usize = 16 << 20;
@@ -67,29 +69,66 @@ impl Slow {
     }
 }
 
-/// Carries out plans, a few at once, within the budget. Returns each outcome and the nodes that gained shards.
-pub(crate) async fn carry_out(core: &Arc<Core>, found: &Assessed) -> Vec<(StripeId, Outcome, BTreeSet<NodeId>)> {
-    let (fetches, places) = (Semaphore::new(FETCHED_AT_ONCE), Semaphore::new(PLACED_AT_ONCE));
-    let (slow, fetching) = Default::default();
-    let round = &Round { core, view: &found.view, found, slow, fetching, fetches, places };
-    let repairs = found.plans.clone().into_iter().map(|(stripe, plan)| async move {
-        let mut changed = BTreeSet::new();
-        (stripe, round.repair(stripe, plan, &mut changed).await, changed)
-    });
-    stream::iter(repairs).buffer_unordered(STRIPES_AT_ONCE).collect().await
+/// The plans of one look, and what their repairs learn.
+pub(super) struct RepairBatch {
+    pub(super) found: Assessed,
+    slow: Slow,
 }
 
-/// The state that the repairs of one step share.
+impl RepairBatch {
+    pub(super) fn new(found: Assessed) -> Self {
+        Self { found, slow: Slow::default() }
+    }
+}
+
+/// Asks for the repair of one stripe of a batch.
+pub(super) struct RepairOrder {
+    pub(super) batch: Arc<RepairBatch>,
+    pub(super) stripe: StripeId,
+    pub(super) plan: Plan,
+    pub(super) done: oneshot::Sender<RepairResult>,
+}
+
+pub(super) struct RepairResult {
+    pub(super) batch: Arc<RepairBatch>,
+    pub(super) stripe: StripeId,
+    pub(super) outcome: Outcome,
+    /// The nodes that have gained shards.
+    pub(super) changed: BTreeSet<NodeId>,
+}
+
+/// Carries out orders as they come, a few at once, within the budget. It runs beside the survey, so the lines stay
+/// busy during a look.
+pub(super) async fn carry_out(core: &Arc<Core>, mut orders: mpsc::Receiver<RepairOrder>) {
+    let memory = &Semaphore::new(STRIPES_AT_ONCE);
+    let fetches = &Semaphore::new(TRANSFER_SLOTS);
+    let places = &Semaphore::new(TRANSFER_SLOTS);
+    let targets = &Mutex::default();
+    let lines = &Mutex::new(SourceLines::new(Instant::now()));
+    let repair = |RepairOrder { batch, stripe, plan, done }| async move {
+        let RepairBatch { found, slow } = &*batch;
+        let round = Round { core, view: &found.view, found, slow, lines, memory, fetches, places, targets };
+        let mut changed = BTreeSet::new();
+        let outcome = round.repair(stripe, plan, &mut changed).await;
+        // The survey stops listening only when the node stops.
+        let _ = done.send(RepairResult { batch, stripe, outcome, changed });
+    };
+    stream::poll_fn(|context| orders.poll_recv(context)).for_each_concurrent(STRIPES_AT_ONCE, repair).await;
+}
+
+/// The state that a repair shares with others.
 struct Round<'a> {
     core: &'a Arc<Core>,
     view: &'a View,
     found: &'a Assessed,
-    slow: Slow,
-    /// The shards on their way from each node. Asking the least busy one favours the faster lines.
-    fetching: Mutex<BTreeMap<NodeId, usize>>,
-    /// Permits to fetch a stripe's shards, and to place a shard.
-    fetches: Semaphore,
-    places: Semaphore,
+    slow: &'a Slow,
+    lines: &'a Mutex<SourceLines>,
+    /// Slots to hold a stripe's shards, to fetch them, and to place one.
+    memory: &'a Semaphore,
+    fetches: &'a Semaphore,
+    places: &'a Semaphore,
+    /// Permits to place a shard, for each member that has been a target.
+    targets: &'a Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl Round<'_> {
@@ -118,7 +157,8 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let turn = self.fetches.acquire().await;
+        let _memory = self.memory.acquire_many(self.slots(&header)).await;
+        let turn = self.fetches.acquire_many(self.slots(&header)).await;
         // Other repairs may have met refusals meanwhile.
         let lacks = to_rebuild.len();
         self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
@@ -144,6 +184,14 @@ impl Round<'_> {
         }
     }
 
+    fn slots(&self, header: &SignedHeader) -> u32 {
+        self.lines.lock().slots(header.data_len.into())
+    }
+
+    fn permits_of(&self, target: NodeId) -> Arc<Semaphore> {
+        self.targets.lock().entry(target).or_insert_with(|| Arc::new(Semaphore::new(PLACED_ON_ONE))).clone()
+    }
+
     /// Fetches k shards and rebuilds the `wanted` ones, verified against the header. Fails with the stripe's outcome.
     async fn fetch_and_rebuild(
         &self,
@@ -154,7 +202,9 @@ impl Round<'_> {
         let (core, view, stripe) = (self.core, self.view, header.id());
         let mut wrong = BTreeSet::new();
         loop {
+            let asked = Instant::now();
             let siblings = self.fetch(header, &wrong, urgent).await;
+            self.lines.lock().transferred(asked.elapsed(), deadline(header.shard_len as usize), Instant::now());
             let siblings = Arc::new(siblings.ok_or(Outcome::Partly)?);
             match rebuild(core, header, &siblings, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
@@ -189,8 +239,11 @@ impl Round<'_> {
         urgent: bool,
     ) -> Option<Vec<Sibling>> {
         let (core, k) = (self.core, header.scheme.k());
-        let busy = |node: &NodeId| self.fetching.lock().get(node).copied().unwrap_or(0);
-        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()), busy(node));
+        let shard_len = u64::from(header.shard_len);
+        let now = Instant::now();
+        let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
+        // A relayed shard takes a second member's line too.
+        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()), delivers_in(node));
         let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();
@@ -210,11 +263,14 @@ impl Round<'_> {
                     waiting.push((node, index));
                     continue;
                 }
-                *self.fetching.lock().entry(node).or_default() += 1;
-                calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
+                let fetch = self.lines.lock().ask(node, shard_len, Instant::now());
+                calls.push(async move {
+                    let shard = self.fetch_one(header, (node, index), urgent).await;
+                    self.lines.lock().end(fetch, shard.is_some(), Instant::now());
+                    (node, index, shard)
+                });
             }
             let Some((node, index, shard)) = calls.next().await else { break };
-            self.fetching.lock().entry(node).and_modify(|shards| *shards -= 1);
             match shard {
                 Some(bytes) => {
                     core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
@@ -290,12 +346,16 @@ impl Round<'_> {
                 if taken.contains(&target) || refuses() {
                     continue;
                 }
-                // The permit is held until the target has proved the shard.
-                let _turn = self.places.acquire().await;
+                // The permits are held until the target has proved the shard.
+                let _targets_turn = self.permits_of(target).acquire_owned().await;
+                let _turn = self.places.acquire_many(self.slots(header)).await;
                 // A refused shard costs budget too, since it was sent.
                 core.pace_for(shard_cost(shard.len()), urgent).await;
                 let piece = Piece { header, index, shard: &shard, tree: &tree };
-                if !place(core, view, &self.slow, piece, target).await {
+                let sent = Instant::now();
+                let is_taken = place(core, view, self.slow, piece, target).await;
+                self.lines.lock().transferred(sent.elapsed(), deadline(shard.len()), Instant::now());
+                if !is_taken {
                     continue;
                 }
                 // Even without a proof the target may have this shard, so it gets no other.

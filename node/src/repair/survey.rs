@@ -7,9 +7,9 @@ mod meanwhile;
 mod pass;
 mod rebalance;
 mod shedding;
+mod steps;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -19,20 +19,16 @@ use tokio::time::{Instant, sleep_until};
 
 use self::pass::{Passed, inventoried, trusts_inventory};
 use self::shedding::Shedding;
+use self::steps::RunningRepairs;
 use super::{challenge, notify, poll, rebuild};
 use crate::core::Core;
 use crate::metrics::label::Loop;
 use crate::policy::agenda::{BATCH, Cause};
-use crate::policy::budget::repair_cost;
-use crate::policy::census::{NodesByStripe, live_indices};
-use crate::policy::ledger::{Ledger, Outcome};
+use crate::policy::census::live_indices;
+use crate::policy::ledger::Ledger;
 use crate::policy::moves::Assessed;
 pub use crate::policy::moves::STEADY_AFTER;
-use crate::policy::plan::Step;
 use crate::policy::situation::Situation;
-
-/// One step repairs as much as the background budget allows in this time.
-const REPAIR_STEP: Duration = Duration::from_secs(4);
 
 /// How long changes of the view are gathered before the pass that they call for.
 const GATHER: Duration = Duration::from_millis(500);
@@ -54,7 +50,8 @@ struct Survey<'a> {
     core: &'a Arc<Core>,
     ledger: Ledger,
     shedding: Shedding,
-    /// When the last repair step ended.
+    running: RunningRepairs,
+    /// When the survey last turned from repair to other work.
     repaired: Instant,
     /// No figures are published out of turn before this time.
     next_update: Instant,
@@ -66,10 +63,12 @@ struct Survey<'a> {
 /// Surveys and repairs until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let (ledger, now) = (Ledger::new(core.membership.view()), Instant::now());
+    let (running, ordered) = RunningRepairs::new();
     let mut survey = Survey {
         core: &core,
         ledger,
         shedding: Shedding::default(),
+        running,
         repaired: now,
         next_update: now,
         passed: None,
@@ -79,6 +78,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
         () = survey.run() => {}
+        () = rebuild::carry_out(&core, ordered) => {}
     }
 }
 
@@ -117,7 +117,7 @@ impl<'a> Survey<'a> {
                 () = sleep_until(catch_up_due.unwrap_or(next_pass)) => Work::CatchUp,
                 () = sleep_until(self.ledger.agenda.next().unwrap_or(next_pass)) => Work::Agenda,
                 () = core.alerts.wait() => Work::Agenda,
-                () = std::future::ready(()), if !self.ledger.queue.is_empty() => Work::Repair,
+                () = std::future::ready(()), if self.has_repairs() => Work::Repair,
                 () = std::future::ready(()), if self.shedding.is_cut_short => Work::Shed,
             };
             let began = Instant::now();
@@ -220,47 +220,5 @@ impl<'a> Survey<'a> {
         challenge::discount(core, &at.view, &mut answers, cause == Cause::Repair).await;
         poll::ask_evicted(core, &at.view, &mut answers).await;
         ledger.assess(&Situation { view: at.view, ..core.situation() }, cause, answers)
-    }
-
-    /// Repairs the stripes that can wait least.
-    async fn repair(&mut self) {
-        let core = self.core;
-        let stripes = self.ledger.queue.take(core.config.background_budget * REPAIR_STEP.as_secs());
-        if !stripes.is_empty() {
-            let (began, pauses, mut bytes) = (Instant::now(), core.repair.pauses.load(Ordering::Relaxed), 0);
-            let (found, mut moved) = (self.look(&stripes, Cause::Repair).await, NodesByStripe::new());
-            self.ledger.moves(&core.situation(), &found, Cause::Repair, false);
-            for waited in found.plans.iter().filter_map(|(stripe, _)| self.ledger.short_for(stripe, Instant::now())) {
-                core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
-            }
-            for (stripe, outcome, changed) in self.heeding(rebuild::carry_out(core, &found)).await {
-                if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
-                    core.metrics.repair_seconds.observe(took.as_secs_f64());
-                }
-                let plan = found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
-                let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, Step::Rebuild { .. })));
-                bytes += rebuilds.map_or(0, |(_, plan)| repair_cost(&found.stripes[&stripe], plan.steps.len()));
-                self.ledger.repaired(&core.situation(), stripe, outcome, !changed.is_empty());
-                moved.insert(stripe, changed);
-            }
-            core.metrics.repair_queue.set(self.ledger.backlog() as i64);
-            self.has_moved |= moved.values().any(|changed| !changed.is_empty());
-            notify::moved(core, &mut self.ledger, &found, moved).await;
-            self.publish_if_due();
-            // A failure or a user's pause says nothing about the lines.
-            if bytes > 0 && core.repair.pauses.load(Ordering::Relaxed) == pauses {
-                core.repair.speed.lock().add(bytes, began.elapsed());
-            }
-        }
-        self.repaired = Instant::now();
-    }
-
-    /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
-    async fn yield_to_repair(&mut self) -> bool {
-        if self.repaired.elapsed() >= REPAIR_STEP {
-            self.repair().await;
-        }
-        self.publish_if_due();
-        self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
     }
 }

@@ -1,0 +1,116 @@
+//! What repair has measured of the lines that it fetches over: whom to ask, and how many stripes to work on at once.
+//!
+//! Holders are ranked by the readers' rule, [`LineEstimate`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use potluck_proto::id::NodeId;
+use potluck_proto::schedule::{HOME_RATE, LineEstimate};
+use tokio::time::Instant;
+
+/// The estimates' clock runs so many times slower. Their memory suits a reader's short ranges, but a whole shard takes
+/// seconds. They would forget a slow line between two shards.
+const TIME_SCALE: u32 = 8;
+
+/// A stripe with up to so many bytes of data may take one slot, and a larger one takes [`MOST_SLOTS`].
+const SLOT_BYTES: u64 = 8 << 20;
+pub(crate) const MOST_SLOTS: u32 = 2;
+
+pub(crate) struct SourceLines {
+    began: Instant,
+    /// One for each member that was asked. The member table's limit bounds it.
+    estimates: BTreeMap<NodeId, LineEstimate>,
+    /// The slots that even a small stripe takes. On a slow line, many shards at once would all miss their deadline.
+    least_slots: u32,
+    /// That number does not fall before this time.
+    careful_until: Instant,
+}
+
+/// A request for a shard, from [`SourceLines::ask`] until [`SourceLines::end`].
+pub(crate) struct ShardFetch {
+    node: NodeId,
+    bytes: u64,
+}
+
+fn unmeasured() -> LineEstimate {
+    let mut line = LineEstimate::default();
+    line.assume(Duration::ZERO, HOME_RATE * u64::from(TIME_SCALE));
+    line
+}
+
+impl SourceLines {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now }
+    }
+
+    /// How long a node would take for so many further bytes.
+    pub(crate) fn delivers_in(&self, node: &NodeId, bytes: u64, now: Instant) -> Duration {
+        self.estimates.get(node).copied().unwrap_or_else(unmeasured).delivers_in(bytes, self.scaled(now)) * TIME_SCALE
+    }
+
+    pub(crate) fn ask(&mut self, node: NodeId, bytes: u64, now: Instant) -> ShardFetch {
+        let now = self.scaled(now);
+        self.estimates.entry(node).or_insert_with(unmeasured).asked(bytes, now);
+        ShardFetch { node, bytes }
+    }
+
+    pub(crate) fn end(&mut self, fetch: ShardFetch, is_delivered: bool, now: Instant) {
+        let now = self.scaled(now);
+        let end = if is_delivered { LineEstimate::delivered } else { LineEstimate::abandoned };
+        self.estimates.entry(fetch.node).and_modify(|line| end(line, fetch.bytes, now));
+    }
+
+    /// The slots that a stripe with so many bytes takes while it is repaired.
+    pub(crate) fn slots(&self, bytes: u64) -> u32 {
+        if bytes <= SLOT_BYTES { self.least_slots } else { MOST_SLOTS }
+    }
+
+    /// Takes in how long a fetch or a placement took, of the time that it was `allowed`.
+    pub(crate) fn transferred(&mut self, took: Duration, allowed: Duration, now: Instant) {
+        if took > allowed * 2 / 3 {
+            self.least_slots = MOST_SLOTS;
+            // Quick fetches say nothing about a slow uplink of this node's own.
+            self.careful_until = now + 2 * allowed;
+        } else if took < allowed / 3 && now >= self.careful_until {
+            // This doubles the time at most.
+            self.least_slots = 1;
+        }
+    }
+
+    fn scaled(&self, now: Instant) -> Duration {
+        (now - self.began) / TIME_SCALE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHARD: u64 = 3 << 20;
+
+    #[test]
+    fn a_busy_fast_line_comes_before_an_idle_slow_one_also_a_minute_later() {
+        let began = Instant::now();
+        let after = |seconds| began + Duration::from_secs(seconds);
+        let [fast, slow] = [1, 2].map(|byte| NodeId([byte; 32]));
+        let mut lines = SourceLines::new(began);
+        for (node, seconds) in [(fast, 2), (slow, 20)] {
+            let fetch = lines.ask(node, SHARD, began);
+            lines.end(fetch, true, after(seconds));
+        }
+        lines.ask(fast, 3 * SHARD, after(80));
+        assert!(lines.delivers_in(&fast, SHARD, after(80)) < lines.delivers_in(&slow, SHARD, after(80)));
+    }
+
+    #[test]
+    fn more_stripes_run_at_once_only_while_they_are_small_and_far_from_their_deadline() {
+        let mut lines = SourceLines::new(Instant::now());
+        let slots = [30, 5, 30, 50, 5].map(|seconds| {
+            lines.transferred(Duration::from_secs(seconds), Duration::from_secs(60), lines.began);
+            assert_eq!(lines.slots(16 << 20), MOST_SLOTS);
+            lines.slots(2 * SHARD)
+        });
+        assert_eq!(slots, [2, 1, 1, 2, 2]);
+    }
+}

@@ -1,0 +1,140 @@
+//! Takes repairs from the queue in short steps, and books their results.
+//!
+//! The next step is looked at while the last stripes of a step are under way, so the lines never wait for a look or for
+//! one slow stripe.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::id::StripeId;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::Survey;
+use crate::core::Core;
+use crate::policy::agenda::Cause;
+use crate::policy::budget::repair_cost;
+use crate::policy::ledger::Outcome;
+use crate::policy::plan::Step;
+use crate::policy::queue::TOGETHER;
+use crate::repair::notify;
+use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_ONCE};
+
+/// One step repairs as much as the background budget allows in this time.
+const REPAIR_STEP: Duration = Duration::from_secs(4);
+
+/// The repairs that have been ordered, and whose results are not booked yet.
+pub(super) struct RunningRepairs {
+    orders: mpsc::Sender<RepairOrder>,
+    stripes: BTreeSet<StripeId>,
+    results: FuturesUnordered<oneshot::Receiver<RepairResult>>,
+    /// Since when their time counts for the speed of repair, and the number of the user's pauses until then.
+    since: Instant,
+    pauses: u64,
+}
+
+impl RunningRepairs {
+    /// None yet. Their orders go to the receiver, which has room for all that can be running.
+    pub(super) fn new() -> (Self, mpsc::Receiver<RepairOrder>) {
+        let (orders, ordered) = mpsc::channel(TOGETHER + STRIPES_AT_ONCE);
+        let results = FuturesUnordered::new();
+        (Self { orders, stripes: BTreeSet::new(), results, since: Instant::now(), pauses: 0 }, ordered)
+    }
+
+    fn measure_from_now(&mut self, core: &Core) {
+        self.since = Instant::now();
+        self.pauses = core.repair.pauses.load(Ordering::Relaxed);
+    }
+}
+
+impl Survey<'_> {
+    pub(super) fn has_repairs(&self) -> bool {
+        !self.running.results.is_empty() || !self.ledger.queue.is_empty()
+    }
+
+    /// Repairs the stripes that can wait least. If more are queued, it returns before the last ones are done.
+    pub(super) async fn repair(&mut self) {
+        // A look may have queued a stripe again while it is being repaired.
+        self.running.stripes.iter().for_each(|stripe| self.ledger.queue.remove(stripe));
+        let due = self.ledger.queue.take(self.core.config.background_budget * REPAIR_STEP.as_secs());
+        if !due.is_empty() {
+            self.order(&due).await;
+        }
+        if !due.is_empty() || self.has_repairs() {
+            // On a low budget one stripe takes minutes, and a more urgent one must not wait behind many.
+            let left =
+                if self.ledger.queue.is_empty() { 0 } else { STRIPES_AT_ONCE.min((2 * due.len()).saturating_sub(1)) };
+            self.book_results(left).await;
+        }
+        self.repaired = Instant::now();
+    }
+
+    /// Takes the last look at these stripes, and orders the repairs that they still need.
+    async fn order(&mut self, stripes: &[StripeId]) {
+        let core = self.core;
+        if self.running.results.is_empty() {
+            self.running.measure_from_now(core);
+        }
+        let batch = Arc::new(RepairBatch::new(self.look(stripes, Cause::Repair).await));
+        self.ledger.moves(&core.situation(), &batch.found, Cause::Repair, false);
+        for (stripe, plan) in batch.found.plans.clone() {
+            if let Some(waited) = self.ledger.short_for(&stripe, Instant::now()) {
+                core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
+            }
+            let (done, result) = oneshot::channel();
+            // The channel closes only when the node stops.
+            if self.running.orders.send(RepairOrder { batch: batch.clone(), stripe, plan, done }).await.is_ok() {
+                self.running.stripes.insert(stripe);
+                self.running.results.push(result);
+            }
+        }
+    }
+
+    /// Waits until only so many repairs are `left`. Tells the ledger and the peers of the others.
+    async fn book_results(&mut self, left: usize) {
+        let core = self.core;
+        let mut results = std::mem::take(&mut self.running.results);
+        let count = results.len().saturating_sub(left);
+        let ended: Vec<_> = self.heeding(results.by_ref().take(count).collect()).await;
+        self.running.results = results;
+        let ended = Vec::from_iter(ended.into_iter().flatten());
+        let bytes = ended.iter().map(|result| self.book(result)).sum();
+        core.metrics.repair_queue.set(self.ledger.backlog() as i64);
+        let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.found, it.stripe, it.changed.clone())));
+        notify::moved_after_looks(core, &mut self.ledger, changes).await;
+        self.publish_if_due();
+        // A failure or a user's pause says nothing about the lines.
+        if bytes > 0 && core.repair.pauses.load(Ordering::Relaxed) == self.running.pauses {
+            core.repair.speed.lock().add(bytes, self.running.since.elapsed());
+        }
+        if count > 0 {
+            self.running.measure_from_now(core);
+        }
+    }
+
+    /// Returns the bytes that the repair has moved, as the budget counts them.
+    fn book(&mut self, result: &RepairResult) -> u64 {
+        let &RepairResult { ref batch, stripe, outcome, ref changed } = result;
+        if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
+            self.core.metrics.repair_seconds.observe(took.as_secs_f64());
+        }
+        self.ledger.repaired(&self.core.situation(), stripe, outcome, !changed.is_empty());
+        self.running.stripes.remove(&stripe);
+        self.has_moved |= !changed.is_empty();
+        let plan = batch.found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
+        let rebuilds = plan.filter(|(_, it)| it.steps.iter().any(|step| matches!(step, Step::Rebuild { .. })));
+        rebuilds.map_or(0, |(_, plan)| repair_cost(&batch.found.stripes[&stripe], plan.steps.len()))
+    }
+
+    /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
+    pub(super) async fn yield_to_repair(&mut self) -> bool {
+        if self.repaired.elapsed() >= REPAIR_STEP {
+            self.repair().await;
+        }
+        self.publish_if_due();
+        self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
+    }
+}
