@@ -497,6 +497,16 @@ case_recover_needs_no_club() {
     ends 0 stranger recover --yes --from c --target home
     says 'Back from .*2 files'
     diff -r lost f
+    silent ls home
+    # A file that has neither its place nor one aside keeps the plan open.
+    echo mine >f/a
+    ends 0 stranger recover --yes --from c --target home
+    echo other >"$(find home -name a)"
+    ends 3 stranger recover --yes --from c --target home
+    says 'have its place'
+    rm f/*
+    ends 0 stranger recover --yes --from c --target home
+    same "$(ls f)" a
 }
 
 case_a_recovery_that_fails_keeps_no_copy() {

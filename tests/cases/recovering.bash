@@ -56,6 +56,14 @@ club() {
 # backs_up NAME: the nightly backup runs now.
 backs_up() { at "$1" potluck run "$here/home/$1/keys/default/nightly.toml"; }
 
+# switches_off NAME, switches_on NAME: that member's node.
+switches_off() {
+    at "$1" potluck agent stop
+    kill "$(<"home/$1/keys/.node.pid")"
+    eventually eval "! grep -q potluck /proc/$(<"home/$1/keys/.node.pid")/cmdline"
+}
+switches_on() { at "$1" potluck join --yes --no-backup; }
+
 # loses NAME: that computer is gone.
 loses() {
     at "$1" potluck agent stop

@@ -129,7 +129,8 @@ case_the_agent_carries_the_files_on_and_backs_up_only_afterwards() {
     club
     house cat
     has cat note.txt 'of today'
-    at cat sh -c 'head -c 20M /dev/urandom >film && touch -d 2020-01-01 film'
+    has cat .mail/inbox 'of today'
+    at cat sh -c 'head -c 20M /dev/urandom >.mail/film && touch -d 2020-01-01 .mail/film'
     joins cat --no-backup
     echo 'limit-download = "1MB"' | cat - home/cat/keys/default/nightly.toml >profile
     cat profile >home/cat/keys/default/nightly.toml
@@ -139,7 +140,7 @@ case_the_agent_carries_the_files_on_and_backs_up_only_afterwards() {
     house kate
     ends 130 typing kate 'coming back' $'\003' -- potluck recover --yes --sheet "$here/cat.txt"
     eventually test -e home/kate/note.txt
-    [ ! -e home/kate/film ]
+    [ ! -e home/kate/.mail/film ]
     ends 5 backs_up kate
     at kate potluck status >said || true
     grep 'still coming back' said
@@ -147,9 +148,77 @@ case_the_agent_carries_the_files_on_and_backs_up_only_afterwards() {
     at kate potluck agent stop
     same "$(at kate potluck snapshots --json | wc -l)" 1
     sed -i /^limit-download/d home/kate/keys/default/nightly.toml
-    at kate potluck agent start
-    eventually cmp home/kate/film lost-cat/film
+    # The whole way once more, as on the page. What has come must not make .mail look like a program's folder in use.
+    last=$(at kate potluck snapshots | awk 'END { print $1 }')
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --computer "$last"
+    cmp {home/kate,lost-cat}/.mail/film
     same "$(<home/kate/note.txt)" 'changed meanwhile'
+}
+
+case_files_wait_for_their_disk_and_what_cannot_come_is_a_gap() {
+    club
+    house cat
+    install -d -o 65534 usb disk
+    for file in Docs/deleted Docs/shut/letter "$here/usb/a"; do has cat "$file" old; done
+    at cat sh -c "head -c 3M /dev/urandom >'$here/usb/film' && touch -d 2020-01-01 '$here/usb/film'"
+    joins cat --no-backup --folder Docs --folder "$here/usb"
+    sed -i '1i limit-download = "1MB"' home/cat/keys/default/nightly.toml
+    backs_up cat
+    loses cat
+    mv usb/* lost-cat
+    mount --bind disk usb
+    house kate
+    at kate mkdir Docs
+    mkdir home/kate/Docs/shut
+    ends 3 at kate potluck recover --yes --sheet "$here/cat.txt" &
+    eventually test -e disk/a
+    umount --lazy usb
+    eventually grep 'not mounted' home/kate/keys/default/recovery.json
+    mount --bind disk usb
+    wait $!
+    says 'shut/letter.*Permission denied'
+    cmp lost-cat/film disk/film
+    eventually eval "at kate potluck snapshots | grep kate-pc"
+    at kate potluck status >said || true
+    grep 'gap: 1 file .*not back from the lost computer' said
+    eventually grep 'not back from the lost computer' home/kate/keys/default/agent.told
+    rm home/kate/Docs/deleted
+    chown 65534 home/kate/Docs/shut
+    at kate potluck agent now
+    eventually at kate potluck gaps
+    same "$(at kate potluck dump latest "$here/home/kate/Docs/shut/letter")" old
+    [ ! -e home/kate/Docs/deleted ]
+}
+
+case_a_recovery_without_a_quorum_catches_up_by_itself() {
+    club
+    forwards bob
+    at bob potluck join --yes --no-backup --advertise "$(outside bob)"
+    house cat
+    house kate
+    for file in Docs/thesis Docs/edited .mail/inbox; do has cat $file draft; done
+    joins cat --folder Docs --folder .mail
+    switches_off ann
+    for file in Docs/thesis Docs/edited .mail/inbox Photos/new; do has cat $file final; done
+    at cat potluck join --yes --folder Docs --folder .mail --folder Photos
+    loses cat
+    switches_off bob
+    switches_on ann
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --target back
+    says 'may know a newer backup'
+    never_says 'not set up yet'
+    same "$(<home/kate/back/Docs/thesis)" draft
+    has kate back/Docs/edited mine
+    switches_on bob
+    caught_up() {
+        ends 0 at kate potluck recover --yes --target back || return
+        never_says 'newer backup'
+    }
+    eventually caught_up
+    same "$(cat home/kate/back/{Docs/thesis,.mail/inbox,Docs/edited,From*/Docs/edited} | xargs)" 'final final mine final'
+    eventually at kate potluck dump latest "$here/home/kate/back/Photos/new"
+    ends 4 on cat potluck snapshots --home lost-cat/keys
+    ends 4 at kate potluck vault sheet
 }
 
 case_after_a_theft_the_files_of_before_come_back() {
@@ -195,8 +264,11 @@ case_backups_by_hand_count_and_what_does_not_come_back_is_named() {
     at cat potluck backup Archive --time "$(date -d '30 days ago' +%F)"
     at cat potluck backup Videos Docs/deleted
     rm home/cat/Docs/deleted
+    has cat Docs/new draft
     backs_up cat
     has cat Docs/new Docs/new
+    # So the draft is in an earlier wave.
+    touch -d 2020-01-01 home/cat/Docs/new
     at cat potluck backup Docs --exclude old
     cp home/cat/sheet.txt cat.txt
     chmod a+r cat.txt

@@ -1,58 +1,43 @@
 //! Brings a lost computer's files onto this one: over days, and across restarts.
 //!
 //! A [`Recovery`] is a plan and its progress, in a file of the vault's folder. While one is pending, the nightly run
-//! carries it on, and makes no backup. It overwrites nothing. Layout: FORMAT.md, "Recovery".
+//! carries it on, and makes no backup. It ends by comparing this computer with the backup. What is missing then is a
+//! gap, which each nightly run tries to fill. It overwrites nothing of the member's. Layout: FORMAT.md, "Recovery".
 
+mod attempt;
+mod comparison;
 mod computers;
+mod disks;
+mod ledger;
+mod likeness;
+mod occupant;
 mod places;
 mod plan;
+mod shut_out;
+mod source;
+mod tally;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
 use potluck_proto::durable;
-use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
+use self::attempt::Attempt;
 pub use self::computers::{LostComputer, setup_here};
+use self::disks::Disks;
+use self::ledger::Ledger;
 pub use self::places::Places;
-use self::plan::Part;
 pub use self::plan::Plan;
-use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats, WAVES, Wave};
+#[doc(hidden)]
+pub use self::shut_out::ShutOut;
+use self::tally::PartResult;
+pub use self::tally::Tally;
+use crate::archive::{FileError, Reporter, RestoreError};
 use crate::human;
-use crate::session::{Home, Session, SessionError, State, VaultFolder, is_loss};
-use crate::vault::path;
-use crate::vault::snapshot::Snapshot;
-
-const FILE: &str = "recovery.json";
-
-/// How long one wave waits for absent machines. The next run tries its files again.
-const WAIT: Duration = Duration::from_secs(30);
-
-/// Files that absent machines may have hold the backups up until they were tried on so many days, and none came.
-const PATIENCE_DAYS: usize = 7;
-const DAY_MS: u64 = 86_400_000;
-
-/// Most files that are named as left out.
-const NAMED: usize = 10;
-
-/// What has come back, or has not.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Tally {
-    /// Bytes that are dealt with.
-    pub bytes: u64,
-    /// Files that are in their places.
-    pub files: u64,
-    /// Files whose places were taken.
-    pub put_aside: u64,
-    /// Files that have not come back.
-    pub left_out: u64,
-    /// The first of those, each with its reason.
-    pub reasons: Vec<String>,
-}
+use crate::session::{Choices, Freshness, Home, Session, SessionError, VaultFolder};
+use crate::vault::gaps::Gaps;
 
 /// The way of one lost computer's files onto this one. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -60,32 +45,99 @@ pub struct Tally {
 pub struct Recovery {
     /// What is to be done.
     pub plan: Plan,
-    /// What the finished waves have done.
+    /// What the last comparison has found.
     pub tally: Tally,
-    /// When it ended.
+    /// When it stopped holding the backups up.
     pub ended_ms: Option<u64>,
-    /// The days since 1970 on which files have waited for absent machines, since the last one came.
+    /// Folders that only a newer backup has named. The nightly backup is to keep them too.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub new_folders: Vec<PathBuf>,
+    /// When it was planned, if absent machines may know a newer backup.
+    provisional_ms: Option<u64>,
+    /// What it has ended without.
+    #[serde(default)]
+    gaps: Gaps,
+    /// The days since 1970 on which files have waited for machines or a disk, since the last one came.
     waited: BTreeSet<u64>,
-    /// Each finished wave, with the number of its part.
-    finished: BTreeSet<(usize, usize)>,
+    /// Version 0.4.0 cannot read the file without its list of finished waves. That list is not to be trusted.
+    #[serde(skip_deserializing)]
+    finished: [(); 0],
+    #[serde(default)]
+    progress: RecoveryProgress,
+}
+
+/// What one run leaves for the next.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct RecoveryProgress {
+    /// Tells its ledger from that of an earlier recovery.
+    ledger_id: Option<u64>,
+    disks: Disks,
+    /// By their numbers in the plan.
+    parts: BTreeMap<usize, PartResult>,
+    /// The parts whose first comparison is done. That one reads each file that it finds.
+    read_parts: BTreeSet<usize>,
+    /// The recovery has ended once. From then on, a file that was back stays deleted if the member deletes it.
+    is_handed_over: bool,
+    waits_only_for_disk: bool,
 }
 
 impl Recovery {
     /// One that has not begun.
     #[must_use]
     pub fn new(plan: Plan) -> Self {
-        Self { plan, tally: Tally::default(), ended_ms: None, waited: BTreeSet::new(), finished: BTreeSet::new() }
+        Self {
+            // A newer backup of a stolen computer would be the thief's.
+            provisional_ms: plan.stale_ms.filter(|_| !plan.is_stolen),
+            plan,
+            tally: Tally::default(),
+            ended_ms: None,
+            new_folders: Vec::new(),
+            gaps: Gaps::default(),
+            waited: BTreeSet::new(),
+            finished: [],
+            progress: RecoveryProgress::default(),
+        }
+    }
+
+    /// The same, unless it can go on from an `earlier` recovery of the same computer into the same home folder.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn continuing(earlier: Option<Self>, plan: Plan) -> Self {
+        let Some(mut recovery) = earlier else { return Self::new(plan) };
+        recovery.follow(plan);
+        recovery
     }
 
     /// Whether some files wait for absent machines.
     #[must_use]
     pub fn waits(&self) -> bool {
-        !self.waited.is_empty()
+        !self.waited.is_empty() && !self.progress.waits_only_for_disk
+    }
+
+    /// Whether absent machines may know a newer backup than the plan's. See [`Recovery::catch_up`].
+    #[must_use]
+    pub fn is_provisional(&self) -> bool {
+        self.provisional_ms.is_some()
+    }
+
+    /// Whether [`Recovery::carry_on`] has files to fetch. Those in an accepted gap do not count.
+    #[must_use]
+    pub fn lacks_files(&self, vault: &VaultFolder) -> bool {
+        self.ended_ms.is_none() || Choices::of(vault).apply(&self.gaps).open().next().is_some()
+    }
+
+    /// This computer's last one, if more files may come by it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unfinished(vault: &VaultFolder) -> Option<Self> {
+        Self::read(vault).ok()?.filter(|recovery| recovery.is_provisional() || recovery.lacks_files(vault))
     }
 
     /// This computer's last one. A file that cannot be read is an error, as a backup must not begin then.
     pub fn read(vault: &VaultFolder) -> std::io::Result<Option<Self>> {
-        let path = vault.path().join(FILE);
+        let path = vault.recovery_file();
         let unreadable = |why| {
             let advice = "'potluck recover' begins anew, and keeps the files that are back";
             std::io::Error::other(format!("{} cannot be read ({why}): {advice}", human::path(&path)))
@@ -93,7 +145,7 @@ impl Recovery {
         durable::read(&path)?.map(|bytes| serde_json::from_slice(&bytes).map_err(unreadable)).transpose()
     }
 
-    /// Whether files may still be on their way.
+    /// Whether the backups must wait for files that are on their way.
     #[must_use]
     pub fn is_pending(vault: &VaultFolder) -> bool {
         !Self::read(vault).is_ok_and(|recovery| recovery.is_none_or(|it| it.ended_ms.is_some()))
@@ -101,15 +153,57 @@ impl Recovery {
 
     /// Saves it, in place of an earlier one.
     pub fn write(&self, vault: &VaultFolder) -> std::io::Result<()> {
-        durable::replace(&vault.path().join(FILE), &serde_json::to_vec(self)?)
+        durable::replace(&vault.recovery_file(), &serde_json::to_vec(self)?)
     }
 
     /// Gives up what has not come back yet, so that backups begin.
     pub fn call_off(vault: &VaultFolder) -> std::io::Result<()> {
-        if Self::is_pending(vault) { std::fs::remove_file(vault.path().join(FILE)) } else { Ok(()) }
+        let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
+        if is_open { std::fs::remove_file(vault.recovery_file()) } else { Ok(()) }
     }
 
-    /// Restores what is still missing, and saves its progress. It has not ended if files wait for absent machines.
+    /// Goes on with a later plan for the same computer and the same home folder. The places stay as they are. A file
+    /// that has come already gives way to that plan's version, unless the member has changed it.
+    fn follow(&mut self, plan: Plan) {
+        self.plan.is_stolen |= plan.is_stolen;
+        self.provisional_ms.take_if(|_| plan.is_stolen);
+        if self.plan.brings_the_same_as(&plan) {
+            return;
+        }
+        if plan.is_stolen {
+            // This plan leads back to versions that the ledger may know, although a thief's have replaced them since.
+            self.progress.ledger_id = None;
+        }
+        self.plan.give_way_to(plan);
+        self.ended_ms = None;
+        self.waited.clear();
+        self.progress.parts.clear();
+        self.progress.read_parts.clear();
+    }
+
+    /// Plans again with the lost computer's newest backup, if the plan is provisional. It fails without a quorum, and
+    /// saves nothing. New folders keep their places if the user `may_write` there.
+    pub async fn catch_up(&mut self, session: &Session, may_write: impl Fn(&Path) -> bool) -> Result<(), SessionError> {
+        let Some(planned_ms) = self.provisional_ms else { return Ok(()) };
+        let state = session.state_onwards().await?;
+        let mut kept = session.snapshots(&state).await?;
+        // Whoever finds the lost computer can still back up with it.
+        kept.retain(|kept| !kept.snapshot.is_ahead(planned_ms));
+        let computers = LostComputer::all(session, &state, &kept).await?;
+        let is_it = |it: &&LostComputer| self.plan.is_of(it) && it.last().snapshot.time_ms >= self.plan.backup_ms;
+        if let Some(lost) = computers.iter().find(is_it) {
+            let places = &self.plan.places;
+            let plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
+            let new = Vec::from_iter(lost.main().snapshot.paths.iter().filter(|path| !self.plan.covers(path)));
+            self.follow(plan);
+            self.new_folders.extend(new.into_iter().map(|path| self.plan.places.of(path)));
+        }
+        self.provisional_ms.take_if(|_| state.freshness == Freshness::Current);
+        Ok(())
+    }
+
+    /// Restores what is still missing, and saves its progress. It has not ended if files wait for absent machines. It
+    /// fails while they wait for a disk. After its end, it tries to fill its gaps.
     pub async fn carry_on(
         &mut self,
         session: &Session,
@@ -117,122 +211,14 @@ impl Recovery {
         reporter: &dyn Reporter,
     ) -> Result<(), RestoreError> {
         let failed = |source| RestoreError { restored: 0, key: None, source };
-        let saved =
-            |it: &Self| it.write(vault).map_err(|error| failed(FileError::Write(vault.path().join(FILE), error)));
-        let (state, snapshots) = self.snapshots(session).await.map_err(|error| failed(error.into()))?;
-        let mut waits = false;
-        let steps =
-            Vec::from_iter((0..WAVES).flat_map(|wave| (0..self.plan.parts.len()).map(move |part| (wave, part))));
-        for step @ (wave, part) in steps {
-            if self.finished.contains(&step) {
-                continue;
-            }
-            let (base, bytes, reasons) = (self.tally.bytes, AtomicU64::new(0), Mutex::new(Vec::new()));
-            let reporter = &|event: Event<'_>| match event {
-                Event::PassStarted => {
-                    bytes.store(0, Ordering::Relaxed);
-                    [Event::PassStarted, Event::Advanced(base)].into_iter().for_each(|it| reporter.report(it));
-                }
-                event => {
-                    match &event {
-                        Event::Advanced(more) => _ = bytes.fetch_add(*more, Ordering::Relaxed),
-                        Event::LeftOut { path, reason, nth } if *nth <= NAMED as u64 => {
-                            reasons.lock().push(format!("/{}: {reason}", human::path(path)));
-                        }
-                        _ => {}
-                    }
-                    reporter.report(event);
-                }
-            };
-            let stats = match &snapshots[part] {
-                Some(snapshot) => self.wave(step, (session, &state, snapshot), home, reporter).await?,
-                None if wave == 0 => {
-                    reasons.lock().push(format!("{}: its backup is gone", human::name(&self.plan.parts[part].path)));
-                    [RestoreStats { left_out: 1, ..RestoreStats::default() }, RestoreStats::default()]
-                }
-                None => Default::default(),
-            };
-            if stats.iter().any(|it| it.files > 0) && !waits {
-                self.waited.clear();
-            }
-            if stats.iter().any(|it| it.waiting > 0) && self.waited.len() < PATIENCE_DAYS {
-                self.waited.insert(session.now_ms() / DAY_MS);
-                waits = true;
-            } else {
-                self.tally.add(&stats, bytes.load(Ordering::Relaxed), std::mem::take(&mut *reasons.lock()));
-                self.finished.insert(step);
-            }
-            saved(self)?;
+        if self.progress.parts.is_empty() {
+            self.plan.moves().iter().for_each(|(_, place)| self.progress.disks.note(place));
         }
-        if !waits {
-            (self.ended_ms, self.waited) = (Some(session.now_ms()), BTreeSet::new());
-        }
-        saved(self)
-    }
-
-    /// The vault's state, and each part's snapshot unless that is gone.
-    async fn snapshots(&self, session: &Session) -> Result<(State, Vec<Option<Snapshot>>), SessionError> {
-        let state = session.state().await?;
-        let (mut all, unlisted) = session.snapshots_that_are_listed(&state).await?;
-        if self.plan.parts.iter().any(|part| all.iter().all(|kept| kept.id != part.snapshot)) {
-            if unlisted.lost > 0 {
-                // This says which part of the list cannot be read now.
-                all = session.snapshots(&state).await?;
-            }
-            all.extend(session.past().await.forgotten(&state).await?);
-        }
-        let of = |part: &Part| Some(all.iter().find(|kept| kept.id == part.snapshot)?.snapshot.clone());
-        Ok((state, self.plan.parts.iter().map(of).collect()))
-    }
-
-    async fn wave(
-        &self,
-        (number, part): (usize, usize),
-        (session, state, snapshot): (&Session, &State, &Snapshot),
-        home: &Home,
-        reporter: &dyn Reporter,
-    ) -> Result<[RestoreStats; 2], RestoreError> {
-        let (part, reader) = (&self.plan.parts[part], &session.reader(&state.at(snapshot)));
-        let left_out = async |reason: FileError| {
-            let waiting = matches!(reason, FileError::Session(_)) && !session.nodes_away().await.is_empty();
-            let path = PathBuf::from(human::name(part.path.strip_prefix(b"/").unwrap_or(&part.path)));
-            reporter.report(Event::LeftOut { path: &path, reason, nth: 1 });
-            Ok([
-                RestoreStats { left_out: 1, waiting: waiting.into(), ..RestoreStats::default() },
-                RestoreStats::default(),
-            ])
-        };
-        let root = match reader.lookup(&part.path).await {
-            Ok(Some(root)) => root,
-            Ok(None) => return Ok(Default::default()),
-            Err(error) if is_loss(&error) => return left_out(error.into()).await,
-            Err(error) => return Err(RestoreError { restored: 0, key: None, source: error.into() }),
-        };
-        let keys =
-            |paths: &[Vec<u8>]| Vec::from_iter(paths.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten());
-        let (without, newer, places) = (&keys(&part.without), &keys(&part.newer), &self.plan.places);
-        let (place, aside, diverts) =
-            (&places.of(&part.path), places.aside_of(&part.path), &|key: &[u8]| places.diverts(key));
-        let options = RestoreOptions { preserve_all: true, keep: true, wait: WAIT, ..RestoreOptions::default() };
-        let wave = Wave { number, time_ms: snapshot.time_ms, root, place, without, diverts, newer, aside };
-        match Box::pin(Restore { session, reader, home, options, reporter }.wave(wave)).await {
-            // A single file that fails must not hold the others up.
-            Err(RestoreError { key: Some(_), source, .. }) => left_out(source).await,
-            done => done,
-        }
-    }
-}
-
-impl Tally {
-    fn add(&mut self, [placed, aside]: &[RestoreStats; 2], bytes: u64, reasons: Vec<String>) {
-        self.bytes += bytes;
-        self.files += placed.files + placed.same;
-        self.put_aside += aside.files + aside.same;
-        self.left_out += placed.left_out + aside.left_out + aside.kept;
-        self.reasons.extend(
-            (aside.kept > 0).then(|| "the folder for files that are put aside has others of those names".into()),
-        );
-        self.reasons.extend(reasons.into_iter().map(|reason| reason.chars().take(500).collect()));
-        self.reasons.truncate(NAMED);
+        let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
+        self.write(vault).map_err(|error| failed(FileError::Write(vault.recovery_file(), error)))?;
+        let ledger = Ledger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
+        let attempt = Attempt { recovery: self, session, home, vault, reporter, ledger, choices: Choices::of(vault) };
+        let run: BoxFuture<'_, _> = Box::pin(attempt.run());
+        run.await.map_err(failed)
     }
 }

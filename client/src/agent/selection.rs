@@ -68,17 +68,27 @@ pub(crate) fn copy(old: &VaultFolder, new: &VaultFolder) -> anyhow::Result<()> {
 
 /// Adds the targets of the links at or below a path to the nightly backup, and returns them.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut selection = Selection::read(vault)?;
+    let selection = Selection::read(vault)?;
     let folders = Vec::from_iter(selection.folders.iter().filter_map(|folder| on_disk(folder.as_ref())));
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = on_disk(path).unwrap_or_else(|| path.into());
     let targets = BTreeSet::from_iter(Source::files(&folders)?.links_out(&path, usize::MAX).into_iter().map(|it| it.1));
     ensure!(!targets.is_empty(), "no link at {} leads out of the folders that are kept", crate::human::path(&path));
-    for target in &targets {
-        let name = as_stored(target).to_str().map(String::from);
-        selection.folders.push(name.with_context(|| format!("the name {} is not UTF-8", crate::human::path(target)))?);
+    let targets = Vec::from_iter(targets);
+    keep_folders(vault, &targets).map(|()| targets)
+}
+
+/// Adds folders that exist to the nightly backup.
+pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::Result<()> {
+    let mut selection = Selection::read(vault)?;
+    for folder in folders {
+        let name = as_stored(folder).to_str().map(String::from);
+        let name = name.with_context(|| format!("the name {} is not UTF-8", crate::human::path(folder)))?;
+        if !selection.folders.contains(&name) {
+            selection.folders.push(name);
+        }
     }
-    selection.write(vault).map(|()| targets.into_iter().collect())
+    selection.write(vault)
 }
 
 fn strings(table: &Table, key: &str) -> Vec<String> {

@@ -152,6 +152,7 @@ fn remedy(kind: GapKind) -> &'static str {
         GapKind::Locked | GapKind::Changed => "close its program, and back up again",
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
+        GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",
         _ => "back up again, to learn the names",
     }
 }

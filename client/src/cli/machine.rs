@@ -74,6 +74,12 @@ impl Listener for Context<'_> {
             Notice::KeyStays { data, why } => {
                 screen.warn(format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)));
             }
+            Notice::ShutOutLater { name, why } => screen.warn(format!(
+                "{} is not shut out yet ({}). Potluck does that by itself as soon as it can, and keeps your words \
+                 on this computer for it",
+                human::name(name.as_bytes()),
+                failure::text(&why.into())
+            )),
             Notice::ShutOut { name, names } => tell_of_lost(screen, name, names),
             Notice::Searched { exposure, knows_time } => tell_of_search(screen, exposure, knows_time),
             Notice::CommandsLeftOut(file) => screen.warn(format!(

@@ -6,7 +6,7 @@ mod leftovers;
 mod metrics;
 mod reading;
 mod record;
-mod recovering;
+pub(super) mod recovering;
 mod step;
 
 use std::path::{Path, PathBuf};

@@ -52,6 +52,8 @@ pub(crate) enum Notice<'a> {
     KeyStays { data: &'a Path, why: MachineError },
     /// The lost computer of this `name` had the devices with these `names`, which are revoked.
     ShutOut { name: &'a str, names: Result<Vec<String>, MachineError> },
+    /// The agent will shut that computer out. This one has the words until then.
+    ShutOutLater { name: &'a str, why: MachineError },
     /// After a theft, the vault was searched for its words. The user `knows_time` of the theft, or does not.
     Searched { exposure: Result<Exposure, SessionError>, knows_time: bool },
     /// The commands of a lost computer's profile do not run. This file has them.

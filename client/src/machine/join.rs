@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use potluck_engine::agent::Settings;
-use potluck_engine::recovery::Recovery;
+use potluck_engine::recovery::{Recovery, ShutOut};
 use potluck_node::cli::About;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
@@ -264,10 +264,15 @@ impl<'a> Join<'a> {
             if session.scheme().m() == 0 {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
-            if backs_up && self.lacks_device && !self.vault.has_one_key().map_err(MachineError::from)? {
+            // A computer that its agent is about to lock needs no device for the night.
+            let locks_soon = passphrase.is_none()
+                && ShutOut::read(&self.vault).map_err(MachineError::from)?.is_some_and(|task| task.locks);
+            if backs_up && self.lacks_device && locks_soon {
+                nightly.use_own_key(*host)?;
+            } else if backs_up && self.lacks_device && !self.vault.has_one_key().map_err(MachineError::from)? {
                 match nightly.add_device(*host, &session).await {
                     // Reading needs fewer machines than writing, and the files should not wait.
-                    Err(why) if passphrase.is_none() && Recovery::is_pending(&self.vault) => {
+                    Err(why) if passphrase.is_none() && Recovery::unfinished(&self.vault).is_some() => {
                         host.listener.tell(Notice::OwnKeyAtNight(why));
                         nightly.use_own_key(*host)?;
                     }

@@ -8,6 +8,7 @@ mod folders;
 mod guide;
 mod inherit;
 mod lost;
+mod shut_out;
 mod space;
 mod words;
 
@@ -265,7 +266,8 @@ async fn finish<'a, G: Guide>(
     if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_proto::os::sleep_warning()) {
         host.listener.tell(Notice::Sleeps(warning));
     }
-    let recovers = Recovery::is_pending(&join.vault);
+    let recovers =
+        Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
     if answers.found.is_some() {
         joined.former_latest = None;
     }

@@ -16,6 +16,7 @@ use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{another, create, noise};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -38,6 +39,26 @@ fn read(folder: &Path) -> Files {
     paths.flat_map(each).collect()
 }
 
+async fn snapshot(session: &Session, folder: &Path) {
+    let source = Source::files(&[folder.into()]).unwrap();
+    let backup = Backup::new(session, &source, BackupOptions::default());
+    let start = backup.start(&Unobserved).await.unwrap();
+    backup.run(&start, session.writer().await.unwrap(), &Unobserved).await.unwrap();
+}
+
+async fn plan(session: &Session, home: &Path) -> Plan {
+    let state = session.state().await.unwrap();
+    let computers = LostComputer::all(session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
+    Plan::of((session, &state), &computers[0], (home, false), |_| true).await.unwrap()
+}
+
+/// Leaves other bytes under a file's time, as a power cut can.
+fn tear(path: &Path, bytes: &[u8]) {
+    let time = path.metadata().unwrap().modified().unwrap();
+    fs::write(path, bytes).unwrap();
+    fs::File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
+}
+
 /// Backs up files of all sizes in several nights, so that they lie in several stripes.
 async fn back_up(session: &Session, folder: &Path, rng: &mut StdRng) -> Files {
     for night in 0..4 {
@@ -46,10 +67,7 @@ async fn back_up(session: &Session, folder: &Path, rng: &mut StdRng) -> Files {
             (folder.join(format!("{}/{night}-{number}", number % 3)), noise(rng.random(), size))
         };
         write(&(0..10).map(&mut file).collect());
-        let source = Source::files(&[folder.into()]).unwrap();
-        let backup = Backup::new(session, &source, BackupOptions::default());
-        let start = backup.start(&Unobserved).await.unwrap();
-        backup.run(&start, session.writer().await.unwrap(), &Unobserved).await.unwrap();
+        snapshot(session, folder).await;
     }
     read(folder)
 }
@@ -79,9 +97,7 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
     write(&taken);
 
     let session = another(cluster, &lost).await;
-    let state = session.state().await.unwrap();
-    let computers = LostComputer::all(&session, &state, &session.snapshots(&state).await.unwrap()).await.unwrap();
-    let plan = Plan::of((&session, &state), &computers[0], (&home, false), |_| true).await.unwrap();
+    let plan = plan(&session, &home).await;
     let aside = |path: &Path| plan.places.aside.join(path.strip_prefix("/").unwrap());
     let mut wanted = Files::from_iter(taken.keys().map(|path| (aside(path), old[path].clone())));
     wanted.extend(old.into_iter().chain(taken.clone()));
@@ -101,29 +117,137 @@ async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
         carry_on(&session, if is_calm { u32::MAX } else { 1 << rng.random_range(0..12) }).await;
         let found = found();
         assert!(taken.iter().all(|(path, bytes)| found.get(path) == Some(bytes)), "round {round} has overwritten");
-        let wrong = found.iter().find(|(path, bytes)| wanted.get(*path).is_some_and(|right| right != *bytes));
+        let wrong = found
+            .iter()
+            .find(|(path, bytes)| !bytes.is_empty() && wanted.get(*path).is_some_and(|right| right != *bytes));
         assert_eq!(wrong.map(|(path, _)| path), None, "round {round}");
         if !Recovery::is_pending(session.folder()) {
             let tally = Recovery::read(session.folder()).unwrap().unwrap().tally;
             assert_eq!(tally.left_out, 0, "round {round}: {:?}", tally.reasons);
-            return assert_eq!(Vec::from_iter(found.keys()), Vec::from_iter(wanted.keys()), "round {round}");
+            assert_eq!(Vec::from_iter(found.keys()), Vec::from_iter(wanted.keys()), "round {round}");
+            return assert!(found == wanted, "round {round} has left a file empty");
         }
         assert!(!is_calm, "it does not end with all machines up");
+        // The disk loses some of what has come.
+        for path in found.keys().filter(|path| !taken.contains_key(*path)) {
+            match rng.random_range(0..20) {
+                0 => fs::remove_file(path).unwrap(),
+                1 => tear(path, b""),
+                _ => {}
+            }
+        }
     }
+}
+
+/// Runs a story on the new computer, with a session of the lost one.
+fn in_a_club(seed: u64, story: impl AsyncFnOnce(&mut SimCluster, Session)) {
+    sim::run(seed, NetConfig::perfect(), seconds(7200), async |network| {
+        // A machine that sleeps for minutes must not count as lost.
+        let mut settings = quick();
+        settings.lost_after = None;
+        let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
+        cluster.grow(NODES, NODES).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        let lost = create(&mut cluster, Scheme::new(4, 1).unwrap()).await.unwrap();
+        simulated::on("new".into(), Box::pin(story(&mut cluster, lost))).await;
+    });
 }
 
 #[test]
 fn a_recovery_overwrites_nothing_and_ends_only_when_all_is_back() {
     for seed in (0..4).map(|number| seed() + number) {
-        sim::run(seed, NetConfig::perfect(), seconds(7200), async |network| {
-            // A machine that sleeps for minutes must not count as lost.
-            let mut settings = quick();
-            settings.lost_after = None;
-            let mut cluster = SimCluster::found(network, seed, settings).await.unwrap();
-            cluster.grow(NODES, NODES).await.unwrap();
-            cluster.settled(seconds(60)).await.unwrap();
-            let lost = create(&mut cluster, Scheme::new(4, 1).unwrap()).await.unwrap();
-            simulated::on("new".into(), Box::pin(live(&mut cluster, lost, &mut StdRng::seed_from_u64(seed)))).await;
-        });
+        in_a_club(seed, async |cluster, lost| live(cluster, lost, &mut StdRng::seed_from_u64(seed)).await);
     }
+}
+
+/// A recovery that has not begun. The lost computer's files are still in the folder.
+struct PlannedRecovery {
+    session: Session,
+    folder: PathBuf,
+    home: PathBuf,
+    files: Files,
+}
+
+impl PlannedRecovery {
+    async fn of(cluster: &mut SimCluster, lost: &Session, sizes: &[(&str, usize)]) -> Self {
+        let folder = cluster.new_folder().unwrap();
+        let home = cluster.new_folder().unwrap();
+        let files = Files::from_iter(sizes.iter().map(|(name, size)| (folder.join(name), noise(*size as u64, *size))));
+        write(&files);
+        simulated::on("old".into(), Box::pin(snapshot(lost, &folder))).await;
+        let session = another(cluster, lost).await;
+        Recovery::new(plan(&session, &home).await).write(session.folder()).unwrap();
+        Self { session, folder, home, files }
+    }
+
+    fn rewrite(&self, change: impl FnOnce(&mut Value)) {
+        let path = self.session.folder().path().join("recovery.json");
+        let mut saved = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        change(&mut saved);
+        fs::write(path, saved.to_string()).unwrap();
+    }
+
+    async fn run(&self) -> Recovery {
+        carry_on(&self.session, u32::MAX).await;
+        Recovery::read(self.session.folder()).unwrap().unwrap()
+    }
+}
+
+#[test]
+fn what_a_power_cut_has_left_of_a_released_recovery_is_mended_and_an_edit_is_not() {
+    in_a_club(seed(), async |cluster, lost| {
+        let sizes =
+            [("empty", 5000), ("short", 5001), ("zeros", 5002), ("tagged", 5003), ("db", 4096), ("db-wal", 999)];
+        let mut planned = PlannedRecovery::of(cluster, &lost, &sizes).await;
+        planned.rewrite(|saved| {
+            let released = ["host", "backup_ms", "places", "total", "notes", "is_partial", "parts"];
+            saved["plan"].as_object_mut().unwrap().retain(|key, _| released.contains(&key.as_str()));
+            let finished = [[0, 0], [1, 0]];
+            *saved = json!({ "plan": saved["plan"], "tally": saved["tally"], "waited": [], "finished": finished });
+        });
+        let place = |name| planned.folder.join(name);
+        tear(&place("empty"), b"");
+        tear(&place("db-wal"), b"");
+        tear(&place("short"), &planned.files[&place("short")][..4096]);
+        tear(&place("zeros"), &[0; 5002]);
+        tear(&place("tagged"), &[1; 5003]);
+        let original = planned.files.insert(place("tagged"), vec![1; 5003]).unwrap();
+
+        let tally = planned.run().await.tally;
+        assert_eq!((tally.files, tally.put_aside, tally.left_out), (5, 1, 0), "{:?}", tally.reasons);
+        assert!(read(&planned.folder) == planned.files && read(&planned.home).into_values().eq([original]));
+    });
+}
+
+#[test]
+fn files_that_stay_away_become_a_gap_and_come_later_without_undoing_the_members_work() {
+    in_a_club(seed(), async |cluster, lost| {
+        // The smallest files lie in the tree, which outlasts more absent machines.
+        let sizes = [("film", 3_000_000), ("db", 512), ("db-wal", 9), ("edited", 10), ("old/deleted", 11)];
+        let planned = PlannedRecovery::of(cluster, &lost, &sizes).await;
+        let vault = planned.session.folder();
+        let place = |name| planned.folder.join(name);
+        ["film", "edited", "old/deleted"].into_iter().for_each(|name| fs::remove_file(place(name)).unwrap());
+        for number in [3, 4] {
+            cluster.stop(number).await;
+        }
+        assert!(planned.run().await.waits() && Recovery::is_pending(vault));
+
+        write(&["edited", "db"].map(|name| (place(name), b"mine".into())).into());
+        fs::remove_file(place("db-wal")).unwrap();
+        planned.rewrite(|saved| saved["waited"] = json!([1, 2, 3, 4, 5, 6, 7]));
+        let recovery = planned.run().await;
+        assert!(!Recovery::is_pending(vault) && recovery.lacks_files(vault) && recovery.tally.left_out == 1);
+
+        fs::remove_dir_all(place("old")).unwrap();
+        let mut wanted = read(&planned.folder);
+        wanted.insert(place("film"), planned.files[&place("film")].clone());
+        for number in [3, 4] {
+            cluster.start(number).await.unwrap();
+        }
+        cluster.settled(seconds(60)).await.unwrap();
+        assert!(!planned.run().await.lacks_files(vault));
+        assert!(read(&planned.folder) == wanted && read(&planned.home).is_empty());
+        assert!(!place("old").exists() && !place("db-wal").exists());
+    });
 }

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use super::local::begins;
 
 /// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
-pub(super) const LOGS: [&str; 2] = ["-wal", "-journal"];
+pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
 
 /// Every size of a page is a multiple of this, in bytes.
 const SMALLEST_PAGE: u64 = 512;
 
 /// Whether a file has the size of a database. An encrypted one shows no more than that, and its logs.
-pub(super) fn may_be_one(size: u64) -> bool {
+pub(crate) fn may_be_one(size: u64) -> bool {
     size > 0 && size.is_multiple_of(SMALLEST_PAGE)
 }
 
@@ -38,6 +38,6 @@ pub(super) fn path_of(database: &Path, log: &str) -> PathBuf {
     path.into()
 }
 
-pub(super) fn key_of(database: &[u8], log: &str) -> Bytes {
+pub(crate) fn key_of(database: &[u8], log: &str) -> Bytes {
     [database, log.as_bytes()].concat().into()
 }

@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 pub use self::metadata::MetadataErrors;
 use self::rounds::{Rounds, Wanted};
-pub(crate) use self::wave::{WAVES, Wave};
+pub(crate) use self::wave::Wave;
 use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;

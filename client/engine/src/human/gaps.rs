@@ -14,6 +14,7 @@ impl GapKind {
             Self::Locked => ("locked", "file", "locked by a program"),
             Self::Changed => ("changed", "file", "that kept changing"),
             Self::Attributes => ("attributes", "file", "without some extended attributes"),
+            Self::Unrecovered => ("unrecovered", "file", "not back from the lost computer"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -37,7 +38,7 @@ impl Gap {
     #[must_use]
     pub fn text(&self) -> String {
         let instead = match (self.kind, self.stand_ins) {
-            (GapKind::Link | GapKind::Attributes | GapKind::Unknown, _) => String::new(),
+            (GapKind::Link | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => String::new(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),
             (_, 0) => "; no earlier version stands in".into(),

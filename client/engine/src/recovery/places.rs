@@ -108,6 +108,17 @@ impl Places {
         }
     }
 
+    /// Takes over what an `earlier` plan has decided for the paths that it `covers`. The files that have come since
+    /// must not make their folders look like those of programs in use, and a disk may be absent just now.
+    pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
+        self.aside.clone_from(&earlier.aside);
+        self.in_use.clone_from(&earlier.in_use);
+        if self.is_doubted == earlier.is_doubted {
+            self.staying.retain(|path| !covers(path));
+            self.staying.extend_from_slice(&earlier.staying);
+        }
+    }
+
     fn in_home<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
         below(path, self.old_home.as_bytes()).filter(|_| !self.old_home.is_empty())
     }

@@ -11,19 +11,19 @@ use super::computers::{List, LostComputer};
 use super::places::{Places, below, usual_home};
 use crate::archive::size_of;
 use crate::human;
-use crate::session::{Session, SessionError, State};
+use crate::session::{Freshness, Session, SessionError, State};
 
 /// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
 const STALE_MS: u64 = 8 * 86_400_000;
 
 /// One backed-up path, and the snapshot that it comes from.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) snapshot: String,
     pub(super) path: Vec<u8>,
     /// Paths below it that only other parts bring.
     pub(super) without: Vec<Vec<u8>>,
-    /// Paths of newer parts. A file whose place is taken there is an older version, and is not put aside.
+    /// Paths of newer parts. If one of them has a file too, only its version comes.
     pub(super) newer: Vec<Vec<u8>>,
 }
 
@@ -43,7 +43,20 @@ pub struct Plan {
     pub notes: Vec<String>,
     /// The backups lack some of the computer's files.
     pub is_partial: bool,
+    /// The computer was stolen, so no later backup of it may count.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub is_stolen: bool,
     pub(super) parts: Vec<Part>,
+    /// The parts of earlier plans that this one has replaced.
+    #[serde(default)]
+    pub(super) superseded: Vec<Part>,
+    /// The ids of the computer's devices. Version 0.4.0 saved none.
+    #[serde(default)]
+    devices: Vec<String>,
+    /// When it was made, if the vault's state may not have been the newest.
+    #[serde(skip)]
+    pub(super) stale_ms: Option<u64>,
 }
 
 /// A list's outermost paths. The home folder stands apart, as it may go elsewhere than what lies around it.
@@ -119,7 +132,46 @@ impl Plan {
         let (host, backup_ms, paths) =
             (computer.host(), computer.last().snapshot.time_ms, parts.iter().map(|it| &it.path));
         let places = Places::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
-        Ok(Self { host: host.into(), backup_ms, places, total, notes, is_partial, parts })
+        Ok(Self {
+            host: host.into(),
+            backup_ms,
+            places,
+            total,
+            notes,
+            is_partial,
+            is_stolen: false,
+            parts,
+            superseded: Vec::new(),
+            devices: computer.devices.iter().map(ToString::to_string).collect(),
+            stale_ms: (state.freshness != Freshness::Current).then(|| session.now_ms()),
+        })
+    }
+
+    /// Whether it brings this computer's files.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_of(&self, computer: &LostComputer) -> bool {
+        match self.devices.is_empty() {
+            true => self.host == computer.host(),
+            false => computer.devices.iter().any(|device| self.devices.contains(&device.to_string())),
+        }
+    }
+
+    /// Whether a path of a snapshot lies in one of its parts.
+    pub(super) fn covers(&self, path: &[u8]) -> bool {
+        self.parts.iter().any(|part| below(path, &part.path).is_some())
+    }
+
+    pub(super) fn brings_the_same_as(&self, other: &Self) -> bool {
+        self.parts == other.parts && self.places.is_doubted == other.places.is_doubted
+    }
+
+    /// Becomes a later plan, and keeps the places that it has chosen.
+    pub(super) fn give_way_to(&mut self, mut later: Self) {
+        later.places.continue_from(&self.places, |path| self.covers(path));
+        later.superseded = [&self.superseded[..], &self.parts].concat();
+        later.superseded.retain(|part| !later.parts.contains(part));
+        *self = later;
     }
 
     /// Each backed-up path, with its place on this computer.

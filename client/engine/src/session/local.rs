@@ -7,5 +7,6 @@ pub(super) mod disk_cache;
 pub mod home;
 mod paper;
 pub(super) mod previews;
+mod recovery;
 mod shortcuts;
 mod vetting;

@@ -99,6 +99,7 @@ impl Status {
     pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
         self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
+        self.concerns.extend(computer::recovery_concerns(session.folder()));
         let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
         (self.id, self.quota, self.newcomers) = (Some(session.vault_id()), quota, Newcomer::all(session));
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;

@@ -44,15 +44,17 @@ pub enum GapKind {
     Changed,
     /// It is stored without some extended attributes.
     Attributes,
+    /// A recovery has not brought it back, so only the lost computer's backup has it.
+    Unrecovered = 9,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
-    Unknown,
+    Unknown = 8,
 }
 
 /// By their codes.
-const KINDS: [GapKind; 9] = {
-    use GapKind::{Attributes, Changed, Cloud, Disk, Link, Locked, Room, Unknown, Unreadable};
-    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes]
+const KINDS: [GapKind; 10] = {
+    use GapKind::{Attributes, Changed, Cloud, Disk, Link, Locked, Room, Unknown, Unreadable, Unrecovered};
+    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered]
 };
 
 /// One path with a gap, or several of one kind in a folder.
@@ -272,7 +274,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_gaps_fit_into_any_entry_with_their_counts(
-            all in prop::collection::vec((0..9_usize, "(/[ab]{1,2}){1,5}", 0..900_usize, any::<bool>()), 0..150),
+            all in prop::collection::vec((0..KINDS.len(), "(/[ab]{1,2}){1,5}", 0..900_usize, any::<bool>()), 0..150),
             taken in 0..15_000_usize,
         ) {
             let all = Vec::from_iter(all.into_iter().map(|(kind, path, long, accepted)| Gap {

@@ -9,7 +9,7 @@ use crate::agent::folder::AgentFolder;
 use crate::agent::selection::Selection;
 use crate::agent::unattended;
 use crate::cli::context::Context;
-use crate::cli::profile::{Ran, Run, run_steps};
+use crate::cli::profile::{Ran, Run, recovering, run_steps};
 use crate::cli::{Hosted, exit_code, gaps, os, signalled};
 use crate::machine::scheduled;
 use crate::session::{Environment, Session, SessionError};
@@ -37,6 +37,8 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let has_vanished = !profile.exists() && scheduled::had_nightly(&vault);
     let is_idle = Selection::read(&vault).is_ok_and(|it| it.folders.is_empty()) && !Recovery::is_pending(&vault);
     let (outcome, ran) = if !has_vanished && is_idle {
+        // No backup waits for the result.
+        Box::pin(recovering::carry_on(&profile, true, &context.options, screen)).await;
         (Outcome::Nothing, Ran::default())
     } else {
         match Box::pin(run_steps(Run::of_agent(profile), &context.options, screen)).await {

@@ -4,22 +4,27 @@
 use std::path::Path;
 use std::time::Instant;
 
+use anyhow::Context as _;
 use bytes::Bytes;
-use potluck_engine::recovery::{Recovery, setup_here};
+use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
 
 use super::reading::Profile;
 use crate::ExitCode;
 use crate::agent::folder::AgentFolder;
+use crate::agent::selection::keep_folders;
 use crate::agent::unattended;
-use crate::archive::RestoreError;
+use crate::archive::{FileError, RestoreError};
 use crate::cli::context::Context;
-use crate::cli::failure::NotCertain;
+use crate::cli::failure::{self, NotCertain};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
-use crate::session::{Home, Session, VaultFolder};
+use crate::machine::MachineError;
+use crate::os::may_write;
+use crate::session::{Home, Session, SessionError, VaultFolder};
 use crate::tasks::routine::{Done, Ending, StepId, StepKind, nightly_vault};
+use crate::vault::keyfile::Protection;
 
 /// The record for the snapshots of a nightly profile.
 pub(super) fn setup(profile: &Path, screen: &Screen) -> Option<Bytes> {
@@ -31,14 +36,19 @@ pub(super) fn setup(profile: &Path, screen: &Screen) -> Option<Bytes> {
     Some(record)
 }
 
-/// Goes on with a pending recovery. If the backup must wait, it returns how that has ended, and why in a sentence.
-pub(super) async fn carry_on(
+fn has_work(vault: &VaultFolder) -> bool {
+    let is_done = |it: Recovery| !it.is_provisional() && !it.lacks_files(vault) && it.new_folders.is_empty();
+    !Recovery::read(vault).is_ok_and(|it| it.is_none_or(is_done)) || !matches!(ShutOut::read(vault), Ok(None))
+}
+
+/// Goes on with a recovery. If the backup must wait, it returns how that has ended, and why in a sentence.
+pub(in crate::cli) async fn carry_on(
     profile: &Path,
     is_agents: bool,
     options: &Options,
     screen: &Screen,
 ) -> Option<(Done, &'static str)> {
-    let (home, vault) = nightly_vault(profile).filter(|(_, vault)| Recovery::is_pending(vault))?;
+    let (home, vault) = nightly_vault(profile).filter(|(_, vault)| has_work(vault))?;
     // A slip in the profile stops the backup, but not the files.
     let steps = Profile::load(profile).map(|profile| profile.steps).unwrap_or_default();
     let (options, begun) = (steps.first().map_or(options.clone(), |step| step.options().over(options)), Instant::now());
@@ -49,13 +59,25 @@ pub(super) async fn carry_on(
     };
     let cause = match &ended {
         Ok(ExitCode::Success) => return None,
+        // Without a quorum no backup can be made anyway. If one came just now, the older files would become the latest.
+        Err(error) if !Recovery::is_pending(&vault) && !error.downcast_ref().is_some_and(lacks_quorum) => {
+            screen.warn(format!("the recovery is not finished: {}", failure::text(error)));
+            return None;
+        }
         Err(error) if error.downcast_ref().is_some_and(RestoreError::is_disk_full) => {
-            "Your files cannot come back: this computer's disk is full. No backup is made until they have."
+            "Your files cannot come back: this computer's disk is full. Backups wait for them."
+        }
+        Err(error) if matches!(error.downcast_ref(), Some(RestoreError { source: FileError::Write(..), .. })) => {
+            "Your files cannot come back: a disk is absent, or cannot be written. 'potluck recover' names it."
         }
         _ => "Your files have not come back yet, and no backup is made until they have: 'potluck recover' says why.",
     };
     let (step, ending) = (StepId { kind: StepKind::Before, number: 1 }, Ending::of_error(exit_code(ended, screen)));
     Some((Done { step, ending, took: begun.elapsed() }, cause))
+}
+
+fn lacks_quorum(error: &SessionError) -> bool {
+    matches!(error, SessionError::NoQuorum(_))
 }
 
 async fn restore(
@@ -67,14 +89,65 @@ async fn restore(
     let busy =
         |_| NotCertain("the agent still brings your files back, and backs up after that: see 'potluck recover'".into());
     let _turn = (!is_agents).then(|| AgentFolder::of(home).turn(vault)).transpose().map_err(busy)?;
-    let Some(mut recovery) = Recovery::read(vault)? else { return Ok(ExitCode::Success) };
+    let mut recovery = Recovery::read(vault)?;
     let session = Session::open(&Context::new(options, screen)?.environment, unattended(vault)?, None).await?;
     session.read_from_chosen().await;
-    let console = Console::new(screen, Job::Restore { dry_run: false }, recovery.plan.total);
-    let carried = recovery.carry_on(&session, (home, vault), &console).await;
-    drop(console);
+    let run = RecoveryRun { session: &session, home, vault, screen };
+    let result = Box::pin(run.all_steps(&mut recovery)).await;
     session.close().await;
-    carried?;
-    let why = "some of your files wait for machines that are off";
-    if recovery.waits() { Err(NotCertain(why.into()).into()) } else { Ok(ExitCode::Success) }
+    result?.map_or(Ok(ExitCode::Success), |no_quorum| Err(no_quorum.into()))
+}
+
+struct RecoveryRun<'a> {
+    session: &'a Session,
+    home: &'a Home,
+    vault: &'a VaultFolder,
+    screen: &'a Screen,
+}
+
+impl RecoveryRun<'_> {
+    /// The files come even without a quorum. It then returns the error that says so.
+    async fn all_steps(&self, recovery: &mut Option<Recovery>) -> anyhow::Result<Option<SessionError>> {
+        let mut no_quorum = None;
+        if let Some(recovery) = recovery.as_mut().filter(|it| it.is_provisional()) {
+            match recovery.catch_up(self.session, may_write).await {
+                Ok(()) => recovery.write(self.vault)?,
+                Err(why) if lacks_quorum(&why) => no_quorum = Some(why),
+                Err(why) => self.screen.warn(format!("the lost computer may have a newer backup: {why}")),
+            }
+        }
+        if no_quorum.is_none()
+            && let Err(why) = self.shut_out().await
+        {
+            self.screen.warn(format!("shutting the lost computer out is not finished: {}", failure::text(&why)));
+        }
+        if let Some(recovery) = recovery {
+            self.bring_files(recovery).await?;
+        }
+        Ok(no_quorum)
+    }
+
+    async fn shut_out(&self) -> anyhow::Result<()> {
+        let Some(task) = ShutOut::of(self.session, self.vault)? else { return Ok(()) };
+        task.revoke(self.session).await?.ok_or(MachineError::UnreadBackup)?;
+        // A key that has the words and opens at night has no passphrase.
+        if task.locks && self.session.guard().has_secret {
+            self.session.lock(Protection::Bare).await?;
+        }
+        Ok(ShutOut::clear(self.vault)?)
+    }
+
+    async fn bring_files(&self, recovery: &mut Recovery) -> anyhow::Result<()> {
+        if recovery.lacks_files(self.vault) {
+            let console = Console::new(self.screen, Job::Restore { dry_run: false }, recovery.plan.total);
+            recovery.carry_on(self.session, (self.home, self.vault), &console).await?;
+            anyhow::ensure!(!recovery.waits(), NotCertain("some of your files wait for machines that are off".into()));
+        }
+        let arrived = Vec::from_iter(recovery.new_folders.extract_if(.., |folder| folder.exists()));
+        if !arrived.is_empty() {
+            keep_folders(self.vault, &arrived).context("the lost computer's newest folders are not backed up here")?;
+            recovery.write(self.vault)?;
+        }
+        Ok(())
+    }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::agent::Outcome;
-use potluck_engine::recovery::Recovery;
+use potluck_engine::recovery::{Plan, Recovery};
+use potluck_proto::text::same_name;
 
 use super::terminal::Terminal;
 use super::{arrive, needs_terminal};
@@ -24,6 +25,7 @@ use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::cluster::address::NodeAddress;
 use crate::machine::ways::{self, Loss, Way, Wishes};
+use crate::session::home::expanded;
 use crate::session::{Copies, VaultFolder};
 use crate::{ExitCode, dates, human};
 
@@ -65,6 +67,20 @@ pub(crate) struct Recover {
     pub(crate) options: Options,
 }
 
+impl Recover {
+    /// Whether the flags ask for nothing but this plan. A theft always needs the words.
+    fn agrees_with(&self, plan: &Plan) -> bool {
+        let is_its_home = |target: &PathBuf| {
+            // The target's disk may be absent.
+            let target = expanded(target.clone());
+            let real = potluck_proto::os::canonical(&target).or_else(|_| std::path::absolute(&target));
+            real.is_ok_and(|real| real == plan.places.home)
+        };
+        let is_its_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
+        !self.stolen && is_its_computer && self.target.as_ref().is_none_or(is_its_home)
+    }
+}
+
 pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
     let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
@@ -88,13 +104,15 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         }
         copies = folders.copies;
     }
-    let mut context = context.at(args.at);
+    let mut context = context.at(args.at.clone());
     context.options.sources.clear();
-    let (context, is_plain) = (&context, args.computer.is_none() && args.target.is_none() && !args.stolen);
+    let context = &context;
     let vault = host(context).chosen_vault()?;
     let known = Report::of(&vault, (context.environment.clock)())?.and_then(|report| report.recovery);
-    if known.is_some_and(|it| is_plain && (args.yes || it.ended_ms.is_none())) {
-        if Recovery::is_pending(&vault) {
+    let is_unfinished = Recovery::unfinished(&vault).is_some();
+    // After the end, a person or a computer's name asks for a new recovery.
+    if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
+        if is_unfinished {
             AgentFolder::of(&context.home).request(&vault)?;
             open::start(context)?;
         }
@@ -137,20 +155,35 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
     if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
         screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
     }
+    // A recovery that has ended with something missing gets one more try.
+    let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).map(|_| clock());
+    if retry_ms.is_some() {
+        screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
+        AgentFolder::of(&context.home).request(vault)?;
+    }
     let meter = Meter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
     let mut interrupted = std::pin::pin!(signalled());
     loop {
         let report = read()?;
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
-        if recovery.ended_ms.is_some() {
+        let has_tried =
+            |ms| report.journal.runs.iter().any(|run| run.begun_ms >= ms && run.outcome != Outcome::Unfinished);
+        let is_whole = !recovery.is_provisional() && !recovery.lacks_files(vault);
+        if recovery.ended_ms.is_some() && (is_whole || retry_ms.is_none_or(has_tried)) {
             drop(meter);
-            return sum_up(context, &recovery, "This computer's own backups have begun.");
+            let next = match recovery.is_provisional() {
+                true => "Machines that are off may know a newer backup. Its files follow once they are on.",
+                false if is_whole => "This computer's own backups have begun.",
+                false => "This computer's own backups have begun, and each of them tries the missing files again.",
+            };
+            return sum_up(context, &recovery, next);
         }
         let Some(activity) = &report.activity else {
             anyhow::bail!("the agent has stopped. 'potluck recover' goes on from there");
         };
         meter.set(activity.progress.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(recovery.tally.bytes));
-        if !activity.working && last_run(&report).is_some_and(|ms| Some(ms) != last_run(&before)) {
+        let has_run = !activity.working && last_run(&report).is_some_and(|ms| Some(ms) != last_run(&before));
+        if has_run && recovery.ended_ms.is_none() {
             let (_, outcome, said) = report.history().next().context("the agent's journal is gone")?;
             let text = format!(
                 "not all files are back yet: {}. The agent keeps trying, and backs nothing up meanwhile. To give up, run \

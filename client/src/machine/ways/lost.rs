@@ -8,6 +8,7 @@ use potluck_proto::text::{bare, same_name};
 
 use super::guide::{Answer, Asker, Guide, Listed, Plan, Question, refuse};
 use super::inherit::Inheritance;
+use super::shut_out::{lock, lock_out, retire};
 use super::{Loss, Wishes, folders, words};
 use crate::agent::folder::AgentFolder;
 use crate::archive::readable_snapshots;
@@ -15,16 +16,17 @@ use crate::cluster::address::NodeAddress;
 use crate::machine::agent::OwnAgent;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase};
-use crate::machine::join::{note_sheet_shown, protection};
+use crate::machine::join::note_sheet_shown;
+use crate::machine::nightly::Nightly;
 use crate::machine::node::free_in;
-use crate::session::{ListedSnapshot, Session, SessionError, State, VaultFolder};
+use crate::session::{Choices, ListedSnapshot, Session, State, VaultFolder};
 use crate::tasks::status::doubts;
-use crate::tasks::theft::{Exposure, LockedOut, Theft};
+use crate::tasks::theft::LockedOut;
 use crate::tasks::waiting;
+use crate::vault::gaps::GapKind;
 use crate::{dates, human};
 
-const NOT_OUT: &str = "your backups are found, but the thief is NOT shut out yet. If the stolen machine is missed, the \
-                       founder runs 'potluck node lost NAME'. Then do this again";
+const GOES_ON: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
 
 /// A vault that was found by its words.
 pub(super) struct Found {
@@ -79,6 +81,10 @@ async fn take_over<G: Guide>(
     let lacks_backups = take_back(host, session, &mut state).await?;
     doubts(&state).into_iter().for_each(|doubt| host.listener.tell(Notice::Doubt(doubt)));
     let computers = list(host, session, &state).await?;
+    if computers.is_empty() && !wishes.loss.is_stolen && wishes.loss.computer.is_none() {
+        // The only backup may be known to machines that are off.
+        session.state_onwards().await.map_err(step("no backup is found yet"))?;
+    }
     let ((mut lost, loss), mut is_trusted) = (choose(asker, &computers, &wishes.loss, vault)?, true);
     if loss.is_stolen {
         lock(host, session, &found.passphrase, true).await?;
@@ -92,23 +98,28 @@ async fn take_over<G: Guide>(
         Some(lost) => Some(plan(asker, (session, &state), lost, (&loss, !is_trusted)).await?),
         None => None,
     };
-    if !loss.is_stolen && wishes.lock.unwrap_or(session.guard().was_locked) {
-        lock(host, session, &found.passphrase, false).await?;
-    }
-    if Recovery::is_pending(vault) && is_working(host, vault) {
+    if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
         OwnAgent::of(host.home)?.stop()?;
     }
-    let Some(((recovery, inheritance, takes_commands), lost)) = planned.zip(lost) else {
-        return Ok(Recovery::call_off(vault).map_err(MachineError::from)?);
-    };
-    // From here on no backup begins before the files are back.
-    recovery.write(vault).map_err(step("the plan cannot be saved"))?;
-    found.folders = Some(inheritance.take(host, vault, takes_commands)?);
+    match planned {
+        None => Recovery::call_off(vault).map_err(MachineError::from)?,
+        Some(Agreed::Unchanged) => found.folders = Nightly::of(vault)?.folders()?,
+        Some(Agreed::Plan { recovery, inheritance, takes_commands }) => {
+            // From here on no backup begins before the files are back.
+            recovery.write(vault).map_err(step("the plan cannot be saved"))?;
+            found.folders = Some(inheritance.take(host, vault, takes_commands)?);
+            // What an earlier recovery could do without must not keep this one from fetching it.
+            Choices::change(vault, |it| it.accepted.retain(|(kind, _)| *kind != GapKind::Unrecovered))
+                .map_err(step("the choices are not saved"))?;
+        }
+    }
     if !loss.is_stolen {
-        let revoked = waiting(host.observer, "the machines to shut the lost computer out", revoke(session, &lost));
         // The nodes would never take a revoked device's backups from the copy.
-        let names = if lacks_backups { Err(MachineError::UnreadBackup) } else { Box::pin(revoked).await };
-        host.listener.tell(Notice::ShutOut { name: lost.host(), names });
+        if let Some(spared) = lost.take_if(|_| lacks_backups) {
+            host.listener.tell(Notice::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
+        }
+        let locks = wishes.lock.unwrap_or(session.guard().was_locked);
+        retire(host, session, lost.as_ref(), (locks, &found.passphrase)).await?;
     }
     Ok(())
 }
@@ -134,8 +145,8 @@ async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Resu
     Ok(lacks_backups)
 }
 
-fn is_working(host: Host<'_>, vault: &VaultFolder) -> bool {
-    AgentFolder::of(host.home).turn(vault).is_err()
+fn is_recovery_running(host: Host<'_>, vault: &VaultFolder) -> bool {
+    Recovery::unfinished(vault).is_some() && AgentFolder::of(host.home).turn(vault).is_err()
 }
 
 /// The other computers. Those whose snapshots a thief has deleted count too.
@@ -226,6 +237,10 @@ fn choose<G: Guide>(
         asker.until(Question::Computer { computers: &all, asks_which: named.is_none(), asks_theft }, read)?
     } else if let Some(number) = named {
         (number, given.clone())
+    } else if let Some(number) =
+        Recovery::unfinished(vault).and_then(|begun| computers.iter().position(|it| begun.plan.is_of(it)))
+    {
+        (Some(number), given.clone())
     } else {
         // Once this computer has its own backups, the others may be alive.
         let is_new = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
@@ -237,22 +252,57 @@ fn choose<G: Guide>(
     Ok((number.map(|number| computers[number].clone()), loss))
 }
 
-/// The plan that the user has agreed to, and whether the profile's commands may run.
+/// What the user has agreed to.
+enum Agreed {
+    /// A recovery goes on as it was begun, with the settings that this computer has now.
+    Unchanged,
+    Plan {
+        recovery: Box<Recovery>,
+        inheritance: Box<Inheritance>,
+        takes_commands: bool,
+    },
+}
+
+/// Plans a recovery, or continues the one that was begun for this computer and this target.
 async fn plan<G: Guide>(
     asker: &Asker<'_, G>,
     (session, state): (&Session, &State),
     lost: &LostComputer,
     (loss, is_doubted): (&Loss, bool),
-) -> Result<(Recovery, Inheritance, bool), G::Error> {
+) -> Result<Agreed, G::Error> {
+    let vault = session.folder();
+    let unfinished = Recovery::unfinished(vault);
+    let earlier = unfinished.clone().filter(|it| it.plan.is_of(lost));
     let own = std::env::home_dir().map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
     let mut home = match &loss.target {
         Some(target) => folders::target(target)?,
-        None => own.ok_or(MachineError::NoHome)?,
+        None => earlier.as_ref().map(|it| it.plan.places.home.clone()).or(own).ok_or(MachineError::NoHome)?,
     };
     loop {
-        let planned = Box::pin(recovery::Plan::of((session, state), lost, (&home, is_doubted), crate::os::may_write));
-        let planned = planned.await.map_err(MachineError::from)?;
-        let inheritance = Inheritance::of(lost, &planned.places);
+        let earlier = earlier.clone().filter(|it| it.plan.places.home == home);
+        let given_up = unfinished.as_ref().filter(|_| earlier.is_none()).map(|Recovery { plan, .. }| {
+            let name = human::name(plan.host.as_bytes());
+            format!("This gives up the unfinished recovery of {name} into {}.", human::path(&plan.places.home))
+        });
+        // Only news of a theft can change which backups count.
+        let stands = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
+        let mut is_changed = true;
+        let recovery = match earlier {
+            Some(earlier) if stands(&earlier) => {
+                is_changed = false;
+                earlier
+            }
+            earlier => {
+                let planned = recovery::Plan::of((session, state), lost, (&home, is_doubted), crate::os::may_write);
+                let mut planned = Box::pin(planned).await.map_err(MachineError::from)?;
+                planned.is_stolen = loss.is_stolen;
+                Recovery::continuing(earlier, planned)
+            }
+        };
+        let planned = &recovery.plan;
+        // A set-up that was stopped may have saved the plan, but not the settings.
+        let inheritance =
+            (is_changed || !vault.nightly_profile().exists()).then(|| Inheritance::of(lost, &planned.places));
         let doubt = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may have \
              changed them.";
         let plan = Plan {
@@ -261,11 +311,17 @@ async fn plan<G: Guide>(
             is_shut_out: loss.is_stolen || lost.is_revoked,
             moves: planned.moves().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
             aside: human::path(&planned.places.aside),
-            notes: planned.notes.iter().cloned().chain(is_doubted.then(|| doubt.into())).collect(),
+            notes: planned
+                .notes
+                .iter()
+                .cloned()
+                .chain(planned.places.is_doubted.then(|| doubt.into()))
+                .chain(given_up)
+                .collect(),
             bytes: planned.total,
-            free: free_in(&home)?,
-            settings: inheritance.sentences(),
-            commands: inheritance.commands(),
+            free: free_in(&home)?.saturating_add(recovery.tally.bytes),
+            settings: inheritance.as_ref().map_or_else(|| vec![GOES_ON.into()], Inheritance::sentences),
+            commands: inheritance.as_ref().map(Inheritance::commands).unwrap_or_default(),
         };
         let read = |answer: &Answer| match answer.text.trim() {
             "" => Ok((None, answer.yes, answer.commands)),
@@ -274,62 +330,11 @@ async fn plan<G: Guide>(
         // With nobody to ask, the guide only shows the plan.
         match asker.until(Question::Recovery(&plan), read)? {
             (Some(other), ..) => home = other,
-            (None, true, takes_commands) => return Ok((Recovery::new(planned), inheritance, takes_commands)),
+            (None, true, takes_commands) => {
+                let Some(inheritance) = inheritance.map(Box::new) else { return Ok(Agreed::Unchanged) };
+                return Ok(Agreed::Plan { recovery: recovery.into(), inheritance, takes_commands });
+            }
             (None, false, _) => return Err(MachineError::NotBegun.into()),
         }
     }
-}
-
-/// Takes the words off this computer. After a theft, that must come before the keys change.
-async fn lock(host: Host<'_>, session: &Session, passphrase: &Passphrase, is_stolen: bool) -> Result<(), MachineError> {
-    let locked = Box::pin(session.lock(protection(passphrase)));
-    match waiting(host.observer, "the machines to list this computer", locked).await {
-        Ok(()) => {}
-        // Without a quorum, the nodes that are up can still take the revocations.
-        Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.guard().was_locked) => {
-            host.listener.tell(Notice::NotLocked(why));
-        }
-        Err(why) => return Err(step(NOT_OUT)(why)),
-    }
-    Ok(())
-}
-
-/// Revokes the stolen computer's devices. If it has no backup, those are the owner's devices that have none.
-async fn lock_out(
-    host: Host<'_>,
-    session: &Session,
-    (computers, stolen): (&[LostComputer], Option<&LostComputer>),
-    since_ms: Option<u64>,
-) -> Result<LockedOut, MachineError> {
-    let out = Box::pin(async {
-        let theft = Theft::survey(session).await?;
-        let names = theft.devices().filter(|device| {
-            let has = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
-            stolen.map_or(Theft::suspects(device) && !computers.iter().any(has), has)
-        });
-        let names = names.map(|device| device.name.clone()).collect();
-        theft.lock_out(names, since_ms, host.observer).await
-    });
-    let mut out = out.await.map_err(step(NOT_OUT))?;
-    let exposure =
-        waiting(host.observer, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
-    out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());
-    host.listener.tell(Notice::Searched { exposure, knows_time: since_ms.is_some() });
-    Ok(out)
-}
-
-/// Revokes a lost computer's devices, so that their snapshots still count. Returns their names.
-async fn revoke(session: &Session, lost: &LostComputer) -> Result<Vec<String>, MachineError> {
-    let (mut devices, mut names) = (session.devices(&session.state().await?).await?, Vec::new());
-    devices.retain(|device| lost.devices.contains(&device.cert.device()));
-    for device in devices {
-        match device.cert.guest_number() {
-            _ if device.revoked => {}
-            Some(_) if !session.retire_device(device.cert.device()).await? => return Err(MachineError::UnreadBackup),
-            Some(_) => {}
-            None => session.revoke_device(&device.name).await?,
-        }
-        names.push(device.name);
-    }
-    Ok(names)
 }

@@ -655,11 +655,14 @@ impl<'a> Pass<'a> {
     }
 
     pub(super) async fn keep(
-        &self,
+        &mut self,
         writer: &mut Writer,
         work: &mut Work,
         complete: bool,
     ) -> Result<ListedSnapshot, SessionError> {
+        if complete {
+            self.add_unrecovered();
+        }
         let header = Snapshot {
             complete,
             left_out: self.stats.gaps.open().map(|gap| gap.count).sum(),

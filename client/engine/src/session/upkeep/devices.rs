@@ -205,6 +205,12 @@ pub(in crate::session) async fn retire_device(session: &Session, device: DeviceI
 }
 
 impl Session {
+    /// The name of a device that is revoked and still has the newest keys. Nothing is written while there is one.
+    pub(crate) fn revoked_key_holder(&self) -> Result<Option<String>, SessionError> {
+        let keyring = &self.inner.keyring;
+        Ok(keyring.follow()?.and_then(|roster| keyring.leak(&roster).cloned()))
+    }
+
     pub(super) fn is_nightly(&self, device: DeviceId) -> bool {
         match self.inner.keyring.follow() {
             Ok(Some(roster)) => {

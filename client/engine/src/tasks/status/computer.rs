@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::concerns::{Concern, Kind, OVERDUE_MS, ScheduledBackup, run};
 use crate::archive::hosts;
 use crate::human;
-use crate::session::{Choices, ListedSnapshot, Session, State};
-use crate::vault::gaps::{Gaps, is_within};
+use crate::session::{Choices, ListedSnapshot, Session, State, VaultFolder};
+use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 /// A backup that a person starts by hand counts as recent for so many milliseconds.
 const BY_HAND_MS: u64 = 8 * 86_400_000;
@@ -21,6 +21,27 @@ pub struct Computer {
     pub gaps: Gaps,
     /// The member has said that it needs no backup.
     pub restores_only: bool,
+}
+
+/// The concerns about what this computer's recovery has not done yet, apart from its gaps.
+pub(super) fn recovery_concerns(vault: &VaultFolder) -> Vec<Concern> {
+    let standing = vault.recovery_standing();
+    let mut all = Vec::new();
+    let mut add = |kind, text: &str, advice: &str| all.push(Concern { kind, text: text.into(), advice: advice.into() });
+    if standing.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
+        let advice = "Backups begin after that: 'potluck recover' shows how far it is.";
+        add(Kind::Unsaved, "your files are still coming back", advice);
+    }
+    if standing.is_some_and(|it| it.provisional_ms.is_some()) {
+        let advice = "Its files follow once enough machines are on. 'potluck recover' looks now.";
+        add(Kind::Recovery, "the lost computer may have a newer backup than the one that came back", advice);
+    }
+    if vault.shut_out_file().exists() {
+        let advice = "The next backup tries again. If 'potluck agent log' says that it needs your words, run \
+                      'potluck device revoke NAME'.";
+        add(Kind::Recovery, "shutting the lost computer out is not finished", advice);
+    }
+    all
 }
 
 impl Computer {
@@ -57,6 +78,10 @@ impl Computer {
             }
             covered.extend(paths);
         }
+        // The recovery knows of its gaps before a backup has recorded them.
+        let unrecovered = folder.unrecovered();
+        gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
+        gaps.extend_from_slice(unrecovered.all());
         Self { backed_up_ms, gaps: choices.apply(&gaps.into_iter().collect()), restores_only: choices.restores_only }
     }
 
@@ -70,15 +95,12 @@ impl Computer {
         // A schedule that has stopped is a concern of its own.
         let text = match self.backed_up_ms.map(|ms| now_ms.saturating_sub(ms)) {
             _ if self.restores_only && jobs.is_empty() => None,
+            _ if jobs.iter().any(|job| job.awaits_recovery) => None,
             None => Some("this computer has no backup yet".into()),
             Some(age) => (age > BY_HAND_MS && jobs.is_empty())
                 .then(|| format!("this computer's last backup was {} ago", human::span(Duration::from_millis(age)))),
         };
         let advice = match jobs.first() {
-            _ if jobs.iter().any(|job| job.awaits_recovery) => {
-                "Your files are still coming back, and backups begin after that: 'potluck recover' shows how far it is."
-                    .into()
-            }
             Some(job) => {
                 format!("Its first backup has not finished. If none runs now, start it with {}.", run(&job.profile))
             }

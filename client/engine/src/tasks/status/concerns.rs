@@ -28,6 +28,7 @@ pub(super) enum Kind {
     Overdue,
     Failed,
     Gap,
+    Recovery,
     Staged,
     Gateway,
     Timer,

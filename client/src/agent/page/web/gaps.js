@@ -13,6 +13,7 @@ const KINDS = new Map([
   ["locked", "is locked by a program. Close that program"],
   ["changed", "kept changing while it was read. Close its program"],
   ["attributes", "is stored without some extended attributes"],
+  ["unrecovered", "has not come back from the lost computer. Each backup tries again"],
 ]);
 
 const tells = typed("tells-club", HTMLInputElement);

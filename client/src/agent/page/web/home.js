@@ -108,9 +108,12 @@ function showRecovery(activity) {
     ...(recovery.waits ? ["Some files wait for machines that are off. Ask your friends to switch them on."] : []),
   ];
   if (aside > 0) lines.push(`Put aside, so that nothing here is overwritten: ${count(aside, "file")}, in ${recovery.aside}.`);
+  if (recovery.provisional) lines.push("Machines that are off may know a newer backup. Its files follow once they are on.");
   lines.push(...recovery.notes);
-  if (lost > 0) lines.push(`${count(lost, "file")} could not come back. “Find files” shows whether an earlier backup has one.`, ...reasons);
-  const title = !ended ? "Your files are coming back" : lost > 0 || recovery.partial ? "Not all your files are back" : "Your files are back";
+  if (lost > 0) lines.push(`${count(lost, "file")} could not come back yet. “Find files” shows whether an earlier backup has one.`);
+  lines.push(...reasons);
+  const title = !ended ? "Your files are coming back" : lost > 0 || recovery.partial ? "Not all your files are back"
+    : recovery.provisional ? "Newer files may follow" : "Your files are back";
   fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, line)));
 }
 

@@ -37,6 +37,7 @@ export interface Activity {
   recovery: {
     host: string; bytes: number; total_bytes: number; files: number; put_aside: number; aside: string;
     left_out: number; reasons: string[]; notes: string[]; partial: boolean; waits: boolean; ended_ms: number | null;
+    provisional: boolean;
   } | null;
 }
 

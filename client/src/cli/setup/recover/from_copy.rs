@@ -12,7 +12,10 @@ use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::prompt::agree;
 use crate::human;
 use crate::machine::MachineError;
-use crate::session::Session;
+use crate::session::{Home, Session};
+
+/// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.
+const NOTES: &str = "potluck-recovery.unfinished";
 
 fn choose(computers: Vec<LostComputer>, name: Option<&str>) -> anyhow::Result<LostComputer> {
     anyhow::ensure!(
@@ -40,6 +43,10 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     std::fs::create_dir_all(&home)?;
     let home = potluck_proto::os::canonical(&home)?;
     let plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
+    let notes = Home::at(home.clone()).vault(NOTES)?;
+    let earlier = Recovery::unfinished(&notes).filter(|it| it.plan.is_of(&lost) && it.plan.places.home == home);
+    let mut recovery = Recovery::continuing(earlier, plan);
+    let plan = &recovery.plan;
     let moves = String::from_iter(plan.moves().iter().map(|(old, new)| format!("\n  {old}  ->  {}", human::path(new))));
     let (size, host, date) = (human::size(plan.total), human::name(plan.host.as_bytes()), human::date(plan.backup_ms));
     let text = format!("{size} come back from {host}, as they were on {date}:{moves}\nNothing here is overwritten.\n");
@@ -48,8 +55,11 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     } else {
         agree(&text)?
     }
-    let (console, mut recovery) =
-        (Console::new(context.screen, Job::Restore { dry_run: false }, plan.total), Recovery::new(plan));
-    recovery.carry_on(session, (&context.home, session.folder()), &console).await?;
+    let console = Console::new(context.screen, Job::Restore { dry_run: false }, plan.total);
+    std::fs::create_dir_all(notes.path())?;
+    recovery.carry_on(session, (&context.home, &notes), &console).await?;
+    if !recovery.lacks_files(&notes) {
+        std::fs::remove_dir_all(notes.path())?;
+    }
     Ok(recovery)
 }

@@ -41,6 +41,17 @@ impl Pass<'_> {
         is_open
     }
 
+    /// Records the files that a recovery has not brought back. The nightly backup names all, wherever they belong.
+    pub(super) fn add_unrecovered(&mut self) {
+        let backup = self.backup;
+        let is_inside = |gap: &Gap| backup.source.paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)));
+        for gap in backup.session.folder().unrecovered().all() {
+            if backup.setup.is_some() || is_inside(gap) {
+                self.stats.gaps.add(self.choices.judge(gap.clone()));
+            }
+        }
+    }
+
     /// Notes a path that was not read, for [`Self::stand_in`]. Returns whether its gap is open.
     fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
         self.lacking.push(Lacking { kind, path: path.into(), size });

@@ -1,0 +1,59 @@
+//! Notices that a disk is no longer mounted. Files written into its empty mount point would vanish when it returns.
+//!
+//! Only Linux needs this. On macOS and Windows the disk's folder goes with it, and a user cannot create that again.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::os::mount_table;
+
+/// The time between two looks at the mounts.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The mount point that each of some folders has depended on.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Disks(BTreeMap<PathBuf, PathBuf>);
+
+/// A path without links. Its last parts need not exist.
+pub(super) fn resolved(path: &Path) -> PathBuf {
+    let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
+    path.ancestors().find_map(real).unwrap_or_else(|| path.into())
+}
+
+fn mount_points() -> Vec<PathBuf> {
+    mount_table::all().into_iter().map(|mount| mount.path).collect()
+}
+
+impl Disks {
+    /// Notes the disk that this place lies on, and those that are mounted inside it.
+    pub(super) fn note(&mut self, place: &Path) {
+        let real = resolved(place);
+        let points = mount_points();
+        let own = points.iter().filter(|point| real.starts_with(point)).max().map(|point| (place.into(), point));
+        let inner = points.iter().filter_map(|point| Some((place.join(point.strip_prefix(&real).ok()?), point)));
+        // JSON holds only names that are UTF-8.
+        for (folder, point) in own.into_iter().chain(inner).filter(|(a, b)| a.to_str().and(b.to_str()).is_some()) {
+            self.0.entry(folder).or_insert_with(|| point.clone());
+        }
+    }
+
+    /// The folders whose disks are not mounted now.
+    pub(super) fn absent(&self) -> Vec<&Path> {
+        let points = mount_points();
+        self.0.iter().filter(|(_, point)| !points.contains(point)).map(|(folder, _)| folder.as_path()).collect()
+    }
+
+    /// Waits until a folder that is not among the `known` ones loses its disk, and returns that folder.
+    pub(super) async fn next_to_leave(&self, known: &[PathBuf]) -> &Path {
+        loop {
+            if let Some(folder) = self.absent().into_iter().find(|folder| known.iter().all(|other| other != folder)) {
+                return folder;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Remembers which files a recovery has found on this computer, so that the member may edit or delete them afterwards.
+//!
+//! Without the ledger a recovery only does more: it reads files again, and brings deleted ones back.
+//! Layout: FORMAT.md, "Recovery".
+
+use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use potluck_proto::durable;
+use tokio::time::Instant;
+
+use crate::archive::FileError;
+use crate::session::VaultFolder;
+
+const FILE: &str = "recovery.ledger";
+
+/// The time between two saves during a long comparison.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Stands for a file where its name would take too much memory.
+pub(super) type ShortHash = [u8; 8];
+
+pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {
+    let hash = blake3::hash(bytes);
+    std::array::from_fn(|at| hash.as_bytes()[at])
+}
+
+/// What a comparison has found out about one version of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sighting {
+    InPlace = 0,
+    Aside = 1,
+    /// Something else was found. A matching size and time then prove nothing.
+    Other = 2,
+}
+
+/// It has at most one sighting for each entry of the plan's snapshots.
+pub(super) struct Ledger {
+    path: PathBuf,
+    id: u64,
+    sightings: HashMap<ShortHash, Sighting>,
+    unsaved_since: Option<Instant>,
+}
+
+impl Ledger {
+    /// A file with another `id` belongs to an earlier recovery, and counts as empty.
+    pub(super) fn open(vault: &VaultFolder, id: u64) -> io::Result<Self> {
+        let path = vault.path().join(FILE);
+        let bytes = durable::read(&path)?.unwrap_or_default();
+        let (records, _) = bytes.strip_prefix(&id.to_le_bytes()).unwrap_or_default().as_chunks::<9>();
+        let sightings = records.iter().map(|&[name @ .., code]| match code {
+            0 => (name, Sighting::InPlace),
+            1 => (name, Sighting::Aside),
+            _ => (name, Sighting::Other),
+        });
+        Ok(Self { path, id, sightings: sightings.collect(), unsaved_since: None })
+    }
+
+    pub(super) fn get(&self, name: ShortHash) -> Option<Sighting> {
+        self.sightings.get(&name).copied()
+    }
+
+    pub(super) fn set(&mut self, name: ShortHash, sighting: Option<Sighting>) {
+        let before = match sighting {
+            Some(sighting) => self.sightings.insert(name, sighting),
+            None => self.sightings.remove(&name),
+        };
+        if before != sighting {
+            self.unsaved_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(super) fn save_if_due(&mut self) -> Result<(), FileError> {
+        if self.unsaved_since.is_some_and(|since| since.elapsed() >= INTERVAL) { self.save() } else { Ok(()) }
+    }
+
+    pub(super) fn save(&mut self) -> Result<(), FileError> {
+        if self.unsaved_since.take().is_none() {
+            return Ok(());
+        }
+        let records = self.sightings.iter().flat_map(|(name, sighting)| name.iter().copied().chain([*sighting as u8]));
+        let bytes = Vec::from_iter(self.id.to_le_bytes().into_iter().chain(records));
+        durable::replace(&self.path, &bytes).map_err(|error| FileError::Write(self.path.clone(), error))
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds out what has a file's place on this computer. Nothing else in a recovery deletes files.
+//!
+//! It deletes two kinds of files, so that the right ones can come: what a power cut has left of a file, and an
+//! untouched version from a superseded backup. Neither has a byte that the vault lacks.
+
+use bytes::Bytes;
+
+use super::likeness::LocalFile;
+use super::source::{Destination, PartSource};
+use crate::archive::{Event, Reporter};
+use crate::session::SessionError;
+use crate::vault::entry::Entry;
+
+/// A file, or one of a database's logs. They come together or not at all: a log ruins another version of its database.
+pub(super) struct Piece {
+    pub(super) key: Bytes,
+    /// `None` for a log that the snapshot lacks.
+    pub(super) entry: Option<Entry>,
+}
+
+/// What has a file's place.
+#[derive(PartialEq)]
+pub(super) enum Occupant {
+    Nothing,
+    TheFile,
+    Other,
+}
+
+impl PartSource<'_> {
+    /// Tells what has a file's place, after it has deleted a remnant or a superseded version there.
+    pub(super) async fn occupant(
+        &self,
+        pieces: &[Piece],
+        destination: &Destination,
+        trusts_times: bool,
+        reporter: &dyn Reporter,
+    ) -> Result<Occupant, SessionError> {
+        let reader = &self.reader;
+        let paths = Vec::from_iter(pieces.iter().map(|piece| destination.of(&piece.key)));
+        let mut present = Vec::new();
+        let mut is_whole = true;
+        let mut is_obsolete = false;
+        let mut has_own_log = false;
+        for (piece, path) in pieces.iter().zip(&paths) {
+            let Some(local) = LocalFile::at(path) else {
+                is_whole &= piece.entry.is_none();
+                continue;
+            };
+            match &piece.entry {
+                Some(entry) if trusts_times && local.looks_like(entry) => {}
+                Some(entry) if local.equals(reader, entry).await? => reporter.report(Event::Advanced(entry.size)),
+                _ if self.is_obsolete(piece, &local).await? => is_obsolete = true,
+                Some(_) => return Ok(Occupant::Other),
+                None => has_own_log = true,
+            }
+            present.push((path, local));
+        }
+        if !is_obsolete {
+            return Ok(match present.is_empty() {
+                true => Occupant::Nothing,
+                false if is_whole => Occupant::TheFile,
+                false => Occupant::Other,
+            });
+        }
+        if let Some(entry) = pieces[0].entry.as_ref().filter(|_| !self.superseded.is_empty()) {
+            // An older version is better than none while the newer one is out of reach.
+            reader.open(entry.clone()).read_at(0, 1).await?;
+        }
+        let is_ours = !has_own_log && destination.leads_straight_to(&paths[0]);
+        let may_go = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
+        // If it cannot be deleted, the right file goes aside.
+        let is_gone = may_go && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
+        Ok(if is_gone { Occupant::Nothing } else { Occupant::Other })
+    }
+
+    async fn is_obsolete(&self, piece: &Piece, local: &LocalFile<'_>) -> Result<bool, SessionError> {
+        for reader in &self.superseded {
+            if let Some(older) = reader.get(&piece.key).await?
+                && local.is_untouched(reader, &older).await?
+            {
+                return Ok(true);
+            }
+        }
+        match &piece.entry {
+            Some(entry) => local.is_remnant_of(&self.reader, entry).await,
+            None => Ok(false),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Revokes a lost computer's devices, and then takes the words off this computer.
+//!
+//! Both need a quorum, and the revocation needs the words. So a file keeps the task until a nightly run can do it.
+//! Nothing is revoked without a quorum: a revocation without new keys would stop the backups of all devices.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use potluck_proto::durable;
+use serde::{Deserialize, Serialize};
+
+use super::computers::LostComputer;
+use crate::session::{Session, SessionError, VaultFolder};
+
+/// What is still to be done about lost computers that were not stolen.
+#[doc(hidden)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ShutOut {
+    /// The ids of their devices.
+    devices: BTreeSet<String>,
+    /// This computer is to be locked afterwards.
+    pub locks: bool,
+}
+
+impl ShutOut {
+    /// The task that waits on this computer.
+    pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
+        Ok(durable::read(&vault.shut_out_file())?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
+    }
+
+    /// The same, or else the task to finish a revocation that version 0.4.0 has begun without a quorum.
+    pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
+        let is_half_done = session.guard().has_secret && matches!(session.revoked_key_holder(), Ok(Some(_)));
+        if is_half_done && !vault.shut_out_file().exists() {
+            Self::default().write(vault)?;
+        }
+        Self::read(vault)
+    }
+
+    /// Adds a computer's devices.
+    pub fn add(&mut self, lost: &LostComputer) {
+        self.devices.extend(lost.devices.iter().map(ToString::to_string));
+    }
+
+    /// Leaves it for the nightly runs.
+    pub fn write(&self, vault: &VaultFolder) -> io::Result<()> {
+        durable::replace(&vault.shut_out_file(), &serde_json::to_vec(self)?)
+    }
+
+    /// Notes that it is done.
+    pub fn clear(vault: &VaultFolder) -> io::Result<()> {
+        match std::fs::remove_file(vault.shut_out_file()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Revokes the devices so that their snapshots still count, and returns their names. `None` if the last backup of
+    /// one cannot be read now. It also changes the keys if an earlier revocation has stopped before that.
+    pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
+        let state = session.state_onwards().await?;
+        if let Some(name) = session.revoked_key_holder()? {
+            session.revoke_device(&name).await?;
+        }
+        let mut devices = session.devices(&state).await?;
+        devices.retain(|device| self.devices.contains(&device.cert.device().to_string()));
+        for device in devices.iter().filter(|device| !device.revoked) {
+            match device.cert.guest_number() {
+                Some(_) if !session.retire_device(device.cert.device()).await? => return Ok(None),
+                Some(_) => {}
+                None => session.revoke_device(&device.name).await?,
+            }
+        }
+        Ok(Some(devices.into_iter().map(|device| device.name).collect()))
+    }
+}
