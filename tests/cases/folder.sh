@@ -322,3 +322,19 @@ case_snapshots_are_folders() {
     mounted n --snapshots
     same "$(ls -A n | xargs)" "attic ids latest"
 }
+
+# The cache on the disk has all that the mount has fetched.
+case_a_glance_at_photos_fetches_only_their_first_chunks() {
+    [ "$(printf '%s\n' 6.6 "$(uname -r)" | sort -V | head -n 1)" = 6.6 ] || skip "needs Linux 6.6"
+    vault
+    noise 16M | split -b 2M - f/photo
+    potluck put -r f /
+    mounted m
+    # A file manager opens each file for its type, and again for its preview.
+    for photo in f/photo* f/photo*; do
+        dd if="m/$photo" bs=64k count=1 status=none | cmp -n 64k - "$photo"
+    done
+    unmounted m
+    cached=$(find keys -name data -size +0 -printf '%s\n')
+    [ "$cached" -lt $((3 * 8 * 65536)) ]
+}

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
-use potluck_proto::durable;
 
 use super::selection::{FilterFlags, tell_of_others};
 use crate::ExitCode;
@@ -92,8 +91,7 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     let Dumped { left_out, unlisted, .. } = task::dump(&reader, (key, entry), format, to, &console).await?;
     drop(console);
     if let Some((temporary, place)) = temporary {
-        let finished = durable::sync_all(&temporary.file).and_then(|()| temporary.finish(place));
-        finished.and_then(|()| durable::sync_name(place)).with_context(|| cannot(place))?;
+        temporary.finish(place).with_context(|| cannot(place))?;
     }
     session.close().await;
     Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out)))
