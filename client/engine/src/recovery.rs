@@ -159,7 +159,8 @@ impl Recovery {
     /// Gives up what has not come back yet, so that backups begin.
     pub fn call_off(vault: &VaultFolder) -> std::io::Result<()> {
         let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
-        if is_open { std::fs::remove_file(vault.recovery_file()) } else { Ok(()) }
+        let file = vault.recovery_file();
+        if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
     }
 
     /// Goes on with a later plan for the same computer and the same home folder. The places stay as they are. A file

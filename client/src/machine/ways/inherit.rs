@@ -203,7 +203,7 @@ impl Inheritance {
         }
         // Potluck's own folder can be left out only of a folder that exists.
         for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
-            std::fs::create_dir_all(folder).map_err(unwritten(folder))?;
+            durable::make_plain_folder(folder).map_err(unwritten(folder))?;
         }
         nightly.begin_with(merged(self.plain, self.rest), &self.folders).map(|()| self.folders)
     }

@@ -56,7 +56,7 @@ pub(super) async fn recover<G: Guide>(
     session.close().await;
     done?;
     if mark.exists() {
-        std::fs::remove_file(&mark).map_err(unwritten(&mark))?;
+        std::fs::remove_file(&mark).and_then(|()| durable::sync_name(&mark)).map_err(unwritten(&mark))?;
     }
     Ok(found)
 }

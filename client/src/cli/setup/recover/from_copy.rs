@@ -40,7 +40,7 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     let computers = LostComputer::all(session, &state, &context.snapshots(session, &state).await?).await?;
     let lost = choose(computers, args.computer.as_deref())?;
     let home: PathBuf = args.target.clone().or_else(std::env::home_dir).ok_or(MachineError::NoHome)?;
-    std::fs::create_dir_all(&home)?;
+    potluck_proto::durable::make_plain_folder(&home)?;
     let home = potluck_proto::os::canonical(&home)?;
     let plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
     let notes = Home::at(home.clone()).vault(NOTES)?;
@@ -56,7 +56,7 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
         agree(&text)?
     }
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, plan.total);
-    std::fs::create_dir_all(notes.path())?;
+    potluck_proto::durable::make_plain_folder(notes.path())?;
     recovery.carry_on(session, (&context.home, &notes), &console).await?;
     if !recovery.lacks_files(&notes) {
         std::fs::remove_dir_all(notes.path())?;
