@@ -104,7 +104,7 @@ impl Friends {
             }
             match (is_running, *uplink > 0.0) {
                 (true, false) => self.homes.cluster.stop(number).await,
-                (false, true) => _ = self.homes.cluster.start(number).await?,
+                (false, true) => self.homes.cluster.start(number).await?,
                 _ => {}
             }
         }

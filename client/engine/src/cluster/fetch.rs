@@ -11,7 +11,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
+use potluck_proto::blocks::widen;
 use potluck_proto::buffers::Pool;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::StripeId;
@@ -19,7 +21,7 @@ use potluck_proto::stripe::SignedHeader;
 
 pub(super) use self::driver::Scheduler;
 use super::headers::Wanted;
-use super::schedule::{SHORT_READ, Segment};
+use super::schedule::{Circle, SHORT_READ, Segment, ShardRequest, StripeLayout};
 use super::{Cluster, ReadError};
 
 /// Average pause before a read's second and last attempt.
@@ -88,13 +90,33 @@ impl Cluster {
             let segments = gathered?;
             let is_coded = segments.iter().any(|segment| matches!(segment, Segment::Coded { .. }));
             let work = if is_coded { (range.end - range.start) as usize } else { 0 };
+            let whole = range.clone();
             let decoded = self.executor.run_on(work, move || {
                 let data = decode(&header, segments)?;
                 let is_malformed = is_coded && proof == Proof::Now && !has_sound_shards(&header, &range, &data);
                 if is_malformed { Err(ReadError::Malformed { stripe }) } else { Ok(data) }
             });
-            decoded.await.map_err(|error| ReadError::Internal(error.to_string()))?
+            match decoded.await.map_err(|error| ReadError::Internal(error.to_string()))? {
+                Err(why @ ReadError::Malformed { .. }) => self.read_without_parity(stripe, whole).await.ok_or(why),
+                decoded => decoded,
+            }
         })
+    }
+
+    /// Reads a range from the data shards alone, past the schedule. It is the last resort for rebuilt bytes that are
+    /// wrong: a writer with faulty memory may have signed wrong parity beside sound data.
+    pub(crate) async fn read_without_parity(&self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
+        let header = self.cache.header(&stripe)?;
+        let holders = self.search(&header, Circle::Up).concat().await;
+        let mut pieces = Vec::new();
+        for (index, part) in StripeLayout::of(&header).parts(&range) {
+            let (_, node) = *holders.iter().find(|(held, _)| *held == index)?;
+            let range = widen(part.start, part.end - part.start, header.shard_len.into());
+            let within = (part.start - range.start) as usize..(part.end - range.start) as usize;
+            let request = ShardRequest { stripe, index, node, range, expected: Duration::ZERO };
+            pieces.push(self.fetch_shard(&header, &request).await.ok()?.slice(within));
+        }
+        Some(StripeBytes(pieces))
     }
 
     /// Whether a data shard is probably unreachable. Rebuilding it fetches about as much as reading the whole stripe.

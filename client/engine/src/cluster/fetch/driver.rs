@@ -90,11 +90,7 @@ impl Cluster {
         is_retry: bool,
     ) -> Result<Vec<Segment>, ReadError> {
         let stripe = header.id();
-        let layout = StripeLayout {
-            scheme: header.scheme,
-            shard_len: header.shard_len.into(),
-            data_len: header.data_len.into(),
-        };
+        let layout = StripeLayout::of(header);
         let is_long = range.end - range.start > SHORT_READ;
         let (result, finished) = oneshot::channel();
         let needs_driver = {

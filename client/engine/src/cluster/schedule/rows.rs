@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use potluck_proto::blocks::BLOCK_LEN;
-use potluck_proto::stripe::Scheme;
+use potluck_proto::stripe::{Scheme, SignedHeader};
 
 use super::choice::{ColumnNeed, ShardSet};
 
@@ -21,8 +21,12 @@ pub(in crate::cluster) struct StripeLayout {
 }
 
 impl StripeLayout {
+    pub(in crate::cluster) fn of(header: &SignedHeader) -> Self {
+        Self { scheme: header.scheme, shard_len: header.shard_len.into(), data_len: header.data_len.into() }
+    }
+
     /// The ranges of data shards that hold these bytes of data, in order.
-    pub(super) fn parts(self, range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
+    pub(in crate::cluster) fn parts(self, range: &Range<u64>) -> Vec<(usize, Range<u64>)> {
         let shards = range.start / self.shard_len..range.end.div_ceil(self.shard_len);
         let part = |shard: u64| {
             let start = shard * self.shard_len;

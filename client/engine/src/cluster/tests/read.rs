@@ -71,6 +71,17 @@ async fn a_caller_that_verifies_later_gets_no_wrong_bytes_either() {
 }
 
 #[tokio::test]
+async fn a_read_without_parity_needs_the_data_shards() {
+    let world = World::new(4);
+    let (header, data) = stored(&world, "2+2").await;
+    let client = world.client().await;
+    client.header(header.id()).await.unwrap();
+    assert_eq!(client.read_without_parity(header.id(), 70_000..300_000).await.unwrap().join(), data[70_000..300_000]);
+    world.set(world.homes(&header)[0], Fault::NotFound);
+    assert!(client.read_without_parity(header.id(), 70_000..300_000).await.is_none());
+}
+
+#[tokio::test]
 async fn a_sound_shard_that_is_not_the_one_asked_for_is_never_returned() {
     for fault in [Fault::AnotherIndex, Fault::AnotherStripe] {
         let world = World::new(6);

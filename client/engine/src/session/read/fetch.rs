@@ -197,8 +197,7 @@ impl Fetcher {
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let (at, disk) = (*pointer, self.disk.get());
         let fetch = Box::pin(async move {
-            let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
-            let plain = self.open(at.hash, stored.clone()).await?;
+            let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
                 let (catalog, objects) = (self.catalog.clone(), [(at, Bytes::copy_from_slice(&stored))]);
@@ -251,6 +250,17 @@ impl Fetcher {
                 read => return read,
             }
         }
+    }
+
+    /// An object's stored bytes and its plaintext, from the cluster.
+    async fn read_object(&self, at: &Pointer) -> Result<(Bytes, Bytes), VaultError> {
+        let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
+        let why = match self.open(at.hash, stored.clone()).await {
+            Ok(plain) => return Ok((stored, plain)),
+            Err(why) => why,
+        };
+        let stored = Box::pin(self.cluster.read_without_parity(at.stripe, at.range())).await.ok_or(why)?.join();
+        Ok((stored.clone(), self.open(at.hash, stored).await?))
     }
 
     /// Opens an object's stored bytes.
@@ -348,7 +358,11 @@ impl Fetcher {
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);
         }
-        let stored = self.cluster.read_pieces(stripe, range, Proof::Now).await?;
+        // The fault lies in a folder on this machine, or in the stripe's parity.
+        let stored = match Box::pin(self.cluster.read_without_parity(stripe, range.clone())).await {
+            Some(stored) => stored,
+            None => self.cluster.read_pieces(stripe, range, Proof::Now).await?,
+        };
         Ok(self.open_chunks(start, stored, wanted).await?.map_err(VaultError::from)?)
     }
 

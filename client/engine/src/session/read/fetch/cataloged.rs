@@ -15,9 +15,9 @@ use potluck_proto::id::StripeId;
 
 use super::Fetcher;
 use crate::cluster::Proof;
+use crate::session::Portion;
 use crate::session::local::catalog::Catalog;
 use crate::session::local::catalog::journal::Journal;
-use crate::session::{Portion, SessionError};
 use crate::vault::VaultError;
 use crate::vault::pointer::Pointer;
 
@@ -99,8 +99,7 @@ impl Fetcher {
                     return Ok(plain);
                 }
             }
-            let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
-            let plain = self.open(at.hash, stored.clone()).await?;
+            let (stored, plain) = self.read_object(at).await?;
             self.enter(source, vec![(*at, stored, plain.clone())]).await;
             Ok(plain)
         })
