@@ -19,7 +19,7 @@ mod put;
 mod report;
 mod restore;
 mod secrets;
-mod syncer;
+pub(crate) mod syncer;
 #[doc(hidden)]
 pub mod temporary;
 mod unlisted;
@@ -35,8 +35,8 @@ pub use self::filter::Excludes;
 pub use self::patterns::{Pattern, PatternError, PatternWarnings, Patterns};
 pub use self::put::{Input, Put, PutStats};
 pub use self::report::{Event, Phase, Reporter};
-pub(crate) use self::restore::Wave;
 pub use self::restore::{MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of};
+pub(crate) use self::restore::{OutdatedFiles, Wave};
 pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};
 pub use self::unlisted::Unlisted;

@@ -8,6 +8,7 @@ mod files;
 mod finished;
 mod logs;
 mod metadata;
+mod outdated;
 mod places;
 mod queue;
 mod renamer;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub use self::metadata::MetadataErrors;
+pub(crate) use self::outdated::OutdatedFiles;
 use self::rounds::{Rounds, Wanted};
 pub(crate) use self::wave::Wave;
 use super::error::RestoreError;

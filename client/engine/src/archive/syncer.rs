@@ -29,7 +29,7 @@ struct UnsyncedDisk {
 
 /// Files and folders that may not be on their disks yet.
 #[derive(Default)]
-pub(super) struct Syncer {
+pub(crate) struct Syncer {
     disks: BTreeMap<u64, UnsyncedDisk>,
 }
 
@@ -44,13 +44,13 @@ impl Syncer {
         Ok(())
     }
 
-    /// Adds the names in a folder, and syncs if the batch is full. A folder that may not be opened cannot be synced.
-    pub(super) fn add_folder(&mut self, folder: &Path) -> io::Result<()> {
+    /// Adds a file or the names in a folder, and syncs if the batch is full. What may not be opened cannot be synced.
+    pub(crate) fn add_path(&mut self, path: &Path) -> io::Result<()> {
         if self.is_full() {
             self.sync()?;
         }
-        match files::open_to_sync(if folder.as_os_str().is_empty() { Path::new(".") } else { folder }) {
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        match files::open_to_sync(if path.as_os_str().is_empty() { Path::new(".") } else { path }) {
+            Err(error) if error.kind() == ErrorKind::PermissionDenied || potluck_proto::os::is_in_use(&error) => Ok(()),
             opened => self.add(opened?),
         }
     }
@@ -61,7 +61,7 @@ impl Syncer {
         let path = std::path::absolute(path)?;
         let own_disk = disk(&path);
         for folder in path.ancestors().skip(1).take_while(|folder| disk(folder) == own_disk) {
-            self.add_folder(folder)?;
+            self.add_path(folder)?;
         }
         self.sync()
     }
@@ -71,7 +71,7 @@ impl Syncer {
     }
 
     /// Returns once all that was added will outlast a power cut. After an error, none of it can be relied on.
-    pub(super) fn sync(&mut self) -> io::Result<()> {
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
         let disks = std::mem::take(&mut self.disks);
         // A simulated machine has only one thread, and its local files are real ones that no simulation can cut.
         if simulated::is_on() { Ok(()) } else { disks.values().try_for_each(UnsyncedDisk::sync) }

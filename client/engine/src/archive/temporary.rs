@@ -61,7 +61,7 @@ impl TempFile {
         syncer.add(self.file)?;
         syncer.sync()?;
         self.name.rename(place)?;
-        place.parent().map_or(Ok(()), |folder| syncer.add_folder(folder))?;
+        place.parent().map_or(Ok(()), |folder| syncer.add_path(folder))?;
         syncer.sync()
     }
 }
@@ -96,7 +96,7 @@ fn prefix(place: &Path) -> Vec<u8> {
 
 /// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
-    let trial = folder.join(format!(".names{MARKER}{}", std::process::id()));
+    let trial = folder.join(format!("..{MARKER}{}", std::process::id()));
     files::make_folder(&trial, 0o700)?;
     let made = fs::File::create_new(trial.join(name)).map(drop);
     let collides = made.map(|()| others.iter().any(|other| trial.join(other).exists()));

@@ -230,6 +230,8 @@ impl Attempt<'_> {
             trusts_times: progress.read_parts.contains(&part.number),
             looks_again: occasion == Occasion::End && !progress.is_handed_over,
             follows_wave: occasion == Occasion::AfterWave,
+            needs_syncs: occasion != Occasion::AfterWave || !part.failures.lock().reasons.is_empty(),
+            unsynced: Vec::new(),
             is_handed_over: progress.is_handed_over,
         };
         part.difference = Difference::default();
@@ -273,6 +275,7 @@ impl Attempt<'_> {
                 aside: source.aside.as_ref().map(|aside| aside.for_wave()),
                 is_due: &|key| difference.is_due(key, wave),
                 diverts: &|key| source.diverts(key),
+                outdated: &source.outdated,
             };
             match restore.wave(wave).await {
                 // A single file that fails must not hold the others up.

@@ -11,8 +11,9 @@ use super::occupant::{Occupant, Piece};
 use super::source::PartSource;
 use super::tally::{PartResult, gap_at};
 use crate::archive::databases::{self, LOGS};
+use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, Unlisted};
-use crate::os::NameBytes;
+use crate::os::{FileMetadata, NameBytes};
 use crate::session::{Choices, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -27,6 +28,9 @@ const RECENT_MS: i64 = 90 * 86_400_000;
 /// The sizes in bytes of a document, and of a photo.
 const SMALL: u64 = 1 << 20;
 const MEDIUM: u64 = 16 << 20;
+
+/// Most files that are synced together.
+const UNSYNCED: usize = 8192;
 
 fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
     let is_recent = entry.mtime_ns / 1_000_000 >= (time_ms as i64).saturating_sub(RECENT_MS);
@@ -78,6 +82,16 @@ pub(super) struct Comparison<'a> {
     pub(super) follows_wave: bool,
     /// Whether the member may have tidied up, so that waves must not touch what is back.
     pub(super) is_handed_over: bool,
+    /// Whether a file that it finds may be only in memory: it was copied in, or its wave was cut short.
+    pub(super) needs_syncs: bool,
+    pub(super) unsynced: Vec<UnsyncedSighting>,
+}
+
+/// A sighting that enters the ledger once these paths are synced.
+pub(super) struct UnsyncedSighting {
+    name: ShortHash,
+    sighting: Sighting,
+    paths: Vec<PathBuf>,
 }
 
 impl Comparison<'_> {
@@ -87,7 +101,7 @@ impl Comparison<'_> {
         let mut found = Difference { unmounted, ..Difference::default() };
         let mut logs = HashSet::new();
         if entry.kind == Kind::Dir {
-            let mut scan = source.reader.scan(root.clone());
+            let mut scan = source.reader.scan_whole(root.clone());
             let mut unlisted = Unlisted::default();
             let mut folders = PartResult::default();
             while let Some((key, entry)) = unlisted.entry(&mut scan).await? {
@@ -97,6 +111,9 @@ impl Comparison<'_> {
                     _ if logs.remove(&key) || source.skips(&key) => {}
                     Kind::Dir => self.folder(&key, &mut found, &mut folders),
                     _ => self.file(&key, &entry, &mut found, &mut logs).await?,
+                }
+                if self.unsynced.len() >= UNSYNCED {
+                    self.sync()?;
                 }
                 self.ledger.save_if_due()?;
             }
@@ -111,8 +128,23 @@ impl Comparison<'_> {
         } else if !source.skips(root) {
             self.file(root, entry, &mut found, &mut logs).await?;
         }
+        self.sync()?;
         self.ledger.save()?;
         Ok(found)
+    }
+
+    fn sync(&mut self) -> Result<(), FileError> {
+        let paths = self.unsynced.iter().flat_map(|unsynced| &unsynced.paths).map(PathBuf::as_path);
+        let folders = HashSet::<&Path>::from_iter(paths.clone().filter_map(Path::parent));
+        // Opening a cloud's placeholder would download it.
+        let files = paths.filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file() && !it.is_placeholder()));
+        let mut syncer = Syncer::default();
+        let synced = files.chain(folders).try_for_each(|path| syncer.add_path(path)).and_then(|()| syncer.sync());
+        synced.map_err(|error| FileError::Write(self.source.target.folder.clone(), error))?;
+        for UnsyncedSighting { name, sighting, .. } in self.unsynced.drain(..) {
+            self.ledger.set(name, Some(sighting));
+        }
+        Ok(())
     }
 
     fn folder(&mut self, key: &[u8], found: &mut Difference, missing: &mut PartResult) {
@@ -232,6 +264,11 @@ impl Comparison<'_> {
             // If the file went aside, what has its place is known to be something else.
             let trusts_times = trusts_times && before.is_none_or(|before| before == there);
             let occupant = source.occupant(pieces, destination, trusts_times, self.reporter).await?;
+            if occupant == Occupant::TheFile && self.needs_syncs && before != Some(there) {
+                let paths = pieces.iter().map(|piece| destination.of(&piece.key)).collect();
+                self.unsynced.push(UnsyncedSighting { name, sighting: there, paths });
+                return Ok(Some(there));
+            }
             // A file that was back here and differs now has been edited.
             if occupant == Occupant::TheFile || (occupant == Occupant::Other && before == Some(there)) {
                 sighting = Some(there);

@@ -15,7 +15,7 @@ const TIME_STEPS_NS: [u64; 4] = [100, 10_000_000, 1_000_000_000, 2_000_000_000];
 /// Something that is on this computer's disk.
 pub(super) struct LocalFile<'a> {
     path: &'a Path,
-    metadata: Metadata,
+    pub(super) metadata: Metadata,
 }
 
 /// Whether a disk may have made the `local` time of the `stored` one.
@@ -29,7 +29,7 @@ impl<'a> LocalFile<'a> {
         Some(Self { path, metadata: path.symlink_metadata().ok()? })
     }
 
-    fn has_time_of(&self, entry: &Entry) -> bool {
+    pub(super) fn has_time_of(&self, entry: &Entry) -> bool {
         is_same_time(self.metadata.mtime_ns(), entry.mtime_ns)
     }
 

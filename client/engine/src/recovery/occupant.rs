@@ -1,7 +1,8 @@
 //! Finds out what has a file's place on this computer. Nothing else in a recovery deletes files.
 //!
-//! It deletes two kinds of files, so that the right ones can come: what a power cut has left of a file, and an
-//! untouched version from a superseded backup. Neither has a byte that the vault lacks.
+//! It deletes what a power cut has left of a file, so that the right one can come. An untouched version from a
+//! superseded backup stays until a wave replaces it. Only a database with logs is deleted first, as its files cannot be
+//! replaced in one step. None of these has a byte that the vault lacks.
 
 use bytes::Bytes;
 
@@ -21,13 +22,14 @@ pub(super) struct Piece {
 /// What has a file's place.
 #[derive(PartialEq)]
 pub(super) enum Occupant {
+    /// Nothing, or a file that a wave may replace.
     Nothing,
     TheFile,
     Other,
 }
 
 impl PartSource<'_> {
-    /// Tells what has a file's place, after it has deleted a remnant or a superseded version there.
+    /// Tells what has a file's place, after it has deleted any remnant there.
     pub(super) async fn occupant(
         &self,
         pieces: &[Piece],
@@ -62,11 +64,20 @@ impl PartSource<'_> {
                 false => Occupant::Other,
             });
         }
+        let is_ours = !has_own_log && destination.leads_straight_to(&paths[0]);
+        // A remnant has the entry's time, so a later comparison might take it for the right file.
+        if let ([(path, local)], Some(entry)) = (&present[..], &pieces[0].entry)
+            && is_ours
+            && **path == paths[0]
+            && !local.has_time_of(entry)
+        {
+            self.outdated.add(path, &local.metadata);
+            return Ok(Occupant::Nothing);
+        }
         if let Some(entry) = pieces[0].entry.as_ref().filter(|_| !self.superseded.is_empty()) {
             // An older version is better than none while the newer one is out of reach.
             reader.open(entry.clone()).read_at(0, 1).await?;
         }
-        let is_ours = !has_own_log && destination.leads_straight_to(&paths[0]);
         let may_go = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
         // If it cannot be deleted, the right file goes aside.
         let is_gone = may_go && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());

@@ -9,6 +9,7 @@ use potluck_proto::sync::Mutex;
 use super::disks::resolved;
 use super::places::Places;
 use super::plan::{Part, Plan};
+use crate::archive::OutdatedFiles;
 use crate::os::names;
 use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
@@ -101,6 +102,8 @@ pub(super) struct PartSource<'a> {
     pub(super) aside: Option<Destination>,
     /// The snapshots that this recovery was bringing before it learnt of better ones.
     pub(super) superseded: Vec<Reader>,
+    /// The local files that came from those, and make way once their newer versions are on the disk.
+    pub(super) outdated: OutdatedFiles,
     /// The snapshots of the newer parts that overlap this one.
     newer: Vec<Reader>,
     /// Keys that only other parts bring, with all below them.
@@ -139,6 +142,7 @@ impl<'a> PartSource<'a> {
             target,
             aside: plan.places.aside_of(&part.path).map(|(top, folder)| Destination::new(top, folder)),
             superseded: backups.readers(plan.superseded.iter()),
+            outdated: OutdatedFiles::default(),
             newer: backups.readers(plan.parts[..number].iter().filter(is_newer)),
             without: part.without.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten().collect(),
             own_folder: lowered(&resolved(home.path())),

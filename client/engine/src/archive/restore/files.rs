@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::finished::Finished;
+use super::outdated::OutdatedFiles;
 use super::queue::{Job, OrderedFiles};
-use super::renamer::{Placement, Renamer};
+use super::renamer::{Placement, Renamer, Replacing};
 use super::sparse::SparseWriter;
 use super::{RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, at};
@@ -71,9 +72,18 @@ impl<'a> Files<'a> {
             partial: HashMap::new(),
             overcounted: 0,
             leftovers: Leftovers::default(),
-            renamer: Renamer::new(options.keep),
+            renamer: Renamer::new(if options.keep {
+                Replacing::Only(OutdatedFiles::default())
+            } else {
+                Replacing::All
+            }),
             finished,
         }
+    }
+
+    /// Call it before the first file.
+    pub(super) fn replace_only(&mut self, outdated: OutdatedFiles) {
+        self.renamer = Renamer::new(Replacing::Only(outdated));
     }
 
     fn advance(&mut self, bytes: u64) {
@@ -168,7 +178,7 @@ impl<'a> Files<'a> {
             return Err(FileError::InTheWay(place.into(), what));
         }
         let same = there.is_ok() && self.is_as_it_was(entry, place).await?;
-        if there.is_ok() && !same && self.options.keep {
+        if there.is_ok() && !same && !self.renamer.replacing.allows(place) {
             self.stats.kept += 1;
             self.advance(entry.size);
             return Ok(Prepared::Kept);
@@ -196,7 +206,7 @@ impl<'a> Files<'a> {
             let inode = |path: &Path| lstat(path).map(|there| (there.dev(), there.ino())).ok();
             let is_linked = same && inode(first) == inode(place);
             // The existing file stays until the link replaces it.
-            let temporary = place.with_file_name(format!(".link.potluck-{}", std::process::id()));
+            let temporary = place.with_file_name(format!(".potluck-{}", std::process::id()));
             let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, place));
             if is_linked || made().is_ok() {
                 self.stats.same += u64::from(is_linked);

@@ -37,6 +37,11 @@ const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
 /// The same for a node that has joined, and for one that has run.
 const NODE_MARKS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
+/// Whether this file may complete the marks of a vault's or a node's folder.
+pub(super) fn is_last_mark(place: &Path) -> bool {
+    NODE_MARKS.iter().chain([&VAULT_MARKS]).any(|[_, last]| place.ends_with(last))
+}
+
 pub(super) struct Places {
     options: RestoreOptions,
     root: Level,
@@ -250,7 +255,7 @@ impl Places {
         while let Some((place, folder)) = self.innermost() {
             temporary::clear(&place);
             // The final mode may not let anybody open the folder.
-            added = added.and_then(|()| syncer.add_folder(&place).map_err(at(&place)));
+            added = added.and_then(|()| syncer.add_path(&place).map_err(at(&place)));
             folder.close(&place);
             match &folder.entry {
                 Some(entry) if folder.is_wanted => {

@@ -15,8 +15,11 @@ use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Content, Entry};
 use crate::vault::pointer::Pointer;
 
-/// Most files that are ordered together. They take about 40 MB of memory.
-pub(super) const QUEUED_FILES: usize = 50_000;
+/// Most bytes of memory for the files that are ordered together: about 50,000 of them.
+const QUEUE_MEMORY: usize = 40 << 20;
+
+/// What a queued file takes beside its names and attributes, in bytes.
+const JOB_OVERHEAD: usize = 700;
 
 /// Most bytes of those files. Their chunk lists are fetched before their first byte.
 const QUEUED_BYTES: u64 = 16 << 30;
@@ -40,19 +43,27 @@ pub(super) struct Job {
 pub(super) struct FetchQueue {
     jobs: Vec<(StoredAt, Job)>,
     bytes: u64,
+    memory: usize,
 }
 
 /// The rank of the stripe in which a file begins, and the offset there. `None` if its chunk list cannot be read.
 type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
+    /// Counts the memory of a job that waits, here or elsewhere, until the queue is drained.
+    pub(super) fn count(&mut self, job: &Job) {
+        let attributes: usize = job.entry.other.iter().map(|(_, value)| value.len()).sum();
+        self.memory += JOB_OVERHEAD + job.key.len() + job.place.as_os_str().len() + attributes;
+    }
+
     pub(super) fn push(&mut self, job: Job) {
+        self.count(&job);
         self.bytes = self.bytes.saturating_add(job.entry.size);
         self.jobs.push((None, job));
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.jobs.len() >= QUEUED_FILES || self.bytes >= QUEUED_BYTES
+        self.memory >= QUEUE_MEMORY || self.bytes >= QUEUED_BYTES
     }
 
     pub(super) async fn into_ordered(mut self, reader: &Reader) -> OrderedFiles {

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Condvar, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use potluck_proto::sync::Mutex;
 use tokio::sync::mpsc;
 
+use super::outdated::OutdatedFiles;
 use super::queue::Job;
 use crate::archive::syncer::{HANDLES, Syncer};
 use crate::archive::temporary::TempName;
@@ -39,6 +41,22 @@ pub(super) enum Placement {
 /// A file that is on the disk, or has failed to get there.
 pub(super) type Placed = (Job, io::Result<Placement>);
 
+/// Which existing files a restore may replace.
+#[derive(Clone)]
+pub(super) enum Replacing {
+    All,
+    Only(OutdatedFiles),
+}
+
+impl Replacing {
+    pub(super) fn allows(&self, place: &Path) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(outdated) => outdated.has(place),
+        }
+    }
+}
+
 #[derive(Default)]
 struct Batch {
     /// A file without a temporary name was in place already, but perhaps only in memory.
@@ -59,7 +77,7 @@ impl Batch {
         self.files.len() >= BATCH_FILES || self.bytes >= BATCH_BYTES || lacks_handles
     }
 
-    fn place(self, keeps_existing: bool) -> Vec<Placed> {
+    fn place(self, replacing: &Replacing) -> Vec<Placed> {
         let Self { files, mut syncer, .. } = self;
         if let Err(error) = syncer.sync() {
             return files.into_iter().map(|(job, _)| (job, Err(copy_of(&error)))).collect();
@@ -71,7 +89,10 @@ impl Batch {
                     name.rename(&job.place).map(|()| Placement::Created)
                 }
                 // That file has appeared while this one was on its way.
-                Some(_) if keeps_existing => Ok(Placement::Kept),
+                Some(mut name) if !replacing.allows(&job.place) => {
+                    name.is_kept = false;
+                    Ok(Placement::Kept)
+                }
                 Some(name) => name.rename(&job.place).map(|()| Placement::Replaced),
             };
             (job, placement)
@@ -79,7 +100,7 @@ impl Batch {
         let mut placed = Vec::from_iter(files.into_iter().map(rename));
         let folders = placed.iter().filter(|(_, result)| result.is_ok()).filter_map(|(job, _)| job.place.parent());
         let folders = BTreeSet::from_iter(folders.map(|folder| folder.as_os_str()));
-        let added = folders.into_iter().try_for_each(|folder| syncer.add_folder(folder.as_ref()));
+        let added = folders.into_iter().try_for_each(|folder| syncer.add_path(folder.as_ref()));
         if let Err(error) = added.and_then(|()| syncer.sync()) {
             for (_, result) in placed.iter_mut().filter(|(_, result)| result.is_ok()) {
                 *result = Err(copy_of(&error));
@@ -123,7 +144,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn start(open: Arc<OpenBatch>, keeps_existing: bool) -> io::Result<Self> {
+    fn start(open: Arc<OpenBatch>, replacing: Replacing) -> io::Result<Self> {
         // The restore reads these after each file, so at most two batches lie between two reads.
         let (sender, results) = mpsc::channel(8);
         let thread = std::thread::Builder::new().name("renamer".into()).spawn(move || {
@@ -133,7 +154,7 @@ impl Worker {
                 is_last = batch.is_last;
                 // An interrupted restore no longer listens.
                 let _ = sender.blocking_send(Vec::new());
-                let _ = sender.blocking_send(batch.place(keeps_existing));
+                let _ = sender.blocking_send(batch.place(&replacing));
             }
         })?;
         Ok(Self { thread, results })
@@ -143,7 +164,7 @@ impl Worker {
 /// Dropping it waits until all its files are in place.
 pub(super) struct Renamer {
     open: Arc<OpenBatch>,
-    keeps_existing: bool,
+    pub(super) replacing: Replacing,
     /// It starts with the first file. A simulated machine has none.
     worker: Option<Worker>,
     /// The number of files whose results were not collected yet.
@@ -151,14 +172,14 @@ pub(super) struct Renamer {
 }
 
 impl Renamer {
-    pub(super) fn new(keeps_existing: bool) -> Self {
-        Self { open: Arc::default(), keeps_existing, worker: None, pending: 0 }
+    pub(super) fn new(replacing: Replacing) -> Self {
+        Self { open: Arc::default(), replacing, worker: None, pending: 0 }
     }
 
     /// Takes a complete file. [`Self::collect`] must follow each call.
     pub(super) fn add(&mut self, job: Job, file: File, name: Option<TempName>) -> io::Result<()> {
         if self.worker.is_none() && !simulated::is_on() {
-            self.worker = Some(Worker::start(self.open.clone(), self.keeps_existing)?);
+            self.worker = Some(Worker::start(self.open.clone(), self.replacing.clone())?);
         }
         let mut batch = self.open.batch.lock();
         batch.syncer.add(file)?;
@@ -183,7 +204,7 @@ impl Renamer {
     pub(super) async fn collect(&mut self, all: bool) -> Option<Vec<Placed>> {
         let Some(worker) = &mut self.worker else {
             self.pending = 0;
-            return Some(std::mem::take(&mut *self.open.batch.lock()).place(self.keeps_existing));
+            return Some(std::mem::take(&mut *self.open.batch.lock()).place(&self.replacing));
         };
         if all {
             self.open.change(|batch| batch.is_urgent = !batch.files.is_empty());

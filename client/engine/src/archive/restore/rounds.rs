@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::files::{Files, Prepared};
 use super::finished::Finished;
 use super::logs;
-use super::places::{Change, Places};
-use super::queue::{FetchQueue, Job, OrderedFiles, QUEUED_FILES};
-use super::{Restore, RestoreOptions, RestoreStats};
+use super::places::{Change, Places, is_last_mark};
+use super::queue::{FetchQueue, Job, OrderedFiles};
+use super::{OutdatedFiles, Restore, RestoreOptions, RestoreStats};
+use crate::archive::databases;
 use crate::archive::error::{FileError, RestoreError, at, is_full, wants_nodes};
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
@@ -113,6 +114,11 @@ impl<'a> Rounds<'a> {
 
     pub(super) fn noting_taken(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
         Self { taken: Some(taken), ..self }
+    }
+
+    pub(super) fn replacing_only(mut self, outdated: &OutdatedFiles) -> Self {
+        self.files.replace_only(outdated.clone());
+        self
     }
 
     /// Restores one file or link at exactly `place`.
@@ -279,6 +285,10 @@ impl<'a> Rounds<'a> {
 
     /// Creates an entry now, or queues it.
     async fn admit(&mut self, job: Job) -> Result<(), FileError> {
+        // A resumed restore would skip the rest of a folder that looks as if it were in use.
+        if is_last_mark(&job.place) {
+            self.drain().await?;
+        }
         // An error shows again when the file is made.
         let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await;
         let is_plain = logs.as_ref().is_ok_and(Vec::is_empty);
@@ -287,6 +297,7 @@ impl<'a> Rounds<'a> {
             Kind::Dir => {}
             Kind::Symlink => self.deferred.links.push(job),
             _ if self.files.link_group(&job.entry).is_some_and(|group| !self.link_groups.insert(group)) => {
+                self.queue.count(&job);
                 self.other_names.push(job);
             }
             _ if !is_plain => self.make(job).await?,
@@ -304,7 +315,7 @@ impl<'a> Rounds<'a> {
                 }
             },
         }
-        if self.queue.is_full() || self.other_names.len() >= QUEUED_FILES {
+        if self.queue.is_full() {
             self.drain().await?;
         }
         Ok(())
@@ -316,6 +327,10 @@ impl<'a> Rounds<'a> {
         while let Some(job) = ordered.next_file().await {
             tokio::task::consume_budget().await;
             match self.places.check(&job.place) {
+                // A program has opened the database while its file was queued.
+                Ok(()) if databases::may_be_one(job.entry.size) && databases::has_log(&job.place) => {
+                    self.make(job).await?
+                }
                 Ok(()) => self.write(job, Some(&mut ordered)).await?,
                 Err(error) => self.leave_out(&job.key, error)?,
             }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 
 use super::Restore;
+use super::outdated::OutdatedFiles;
 use super::rounds::{Rounds, Wanted};
 use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
@@ -25,6 +26,8 @@ pub(crate) struct Wave<'a> {
     pub(crate) is_due: &'a (dyn Fn(&[u8]) -> bool + Sync),
     /// Whether a file goes aside even if its place is free.
     pub(crate) diverts: &'a (dyn Fn(&[u8]) -> bool + Sync),
+    /// The only files that may be replaced.
+    pub(crate) outdated: &'a OutdatedFiles,
 }
 
 /// Why files have not come, where no event says so.
@@ -54,7 +57,7 @@ impl Restore<'_> {
                 }
                 _ => Wanted::Yes,
             };
-            let rounds = Rounds::new(Restore { ..self }, above.clone(), target, true);
+            let rounds = Rounds::new(Restore { ..self }, above.clone(), target, true).replacing_only(wave.outdated);
             waits = rounds.noting_taken(&taken).all(roots, &wanted).await?.waiting > 0;
         }
         let taken = std::mem::take(&mut *taken.lock());
@@ -73,7 +76,7 @@ impl Restore<'_> {
             _ if taken.contains(key) || (all_go_aside && (wave.is_due)(key)) => Wanted::Yes,
             _ => Wanted::No,
         };
-        let rounds = Rounds::new(Restore { reporter, ..self }, top, aside, true);
+        let rounds = Rounds::new(Restore { reporter, ..self }, top, aside, true).replacing_only(wave.outdated);
         let stats = rounds.all(roots, &wanted).await?;
         Ok(WaveOutcome { waits: waits || stats.waiting > 0, lacks_places: stats.kept > 0 })
     }

@@ -122,7 +122,7 @@ pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     if path.symlink_metadata().is_err() {
         return std::os::unix::fs::symlink(target, path);
     }
-    let (draft, _folder) = short_way(path.with_file_name(format!(".link.potluck-{}", std::process::id())))?;
+    let (draft, _folder) = short_way(path.with_file_name(format!(".potluck-{}", std::process::id())))?;
     // An earlier process with the same id may have left one.
     let _ = std::fs::remove_file(&draft);
     std::os::unix::fs::symlink(target, &draft)?;

@@ -98,7 +98,7 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     let target: PathBuf = Path::new(target).components().collect();
     let (draft, meant) =
-        (path.with_file_name(format!(".link.potluck-{}", std::process::id())), path.with_file_name(&target));
+        (path.with_file_name(format!(".potluck-{}", std::process::id())), path.with_file_name(&target));
     // Looking at a share would log on to a server that the snapshot has chosen.
     let is_remote =
         matches!(target.components().next(), Some(Component::Prefix(it)) if !matches!(it.kind(), Prefix::Disk(_)));
