@@ -142,7 +142,7 @@ case_damage_costs_only_its_files_and_is_mended() {
     brings f --from c
 }
 
-# adds NAME [FLAGS]: backs a new file up and updates the copy `c`. `NAME.blocks` lists the new blocks, the largest first.
+# adds NAME [FLAGS]: backs a new file up and updates the copy `c`. `NAME.blocks` lists the new blocks, largest first.
 adds() {
     find c/blocks -type f >known
     head -c 2M /dev/urandom >"f/$1"

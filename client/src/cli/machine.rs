@@ -43,6 +43,15 @@ fn tell_of_lost(screen: &Screen, name: &str, devices: Result<Vec<String>, Machin
     }
 }
 
+fn tell_shut_out_later(screen: &Screen, name: &str, why: anyhow::Error) {
+    screen.warn(format!(
+        "{} is not shut out yet ({}). Potluck does that by itself as soon as it can, and keeps your words on this \
+         computer for it",
+        human::name(name.as_bytes()),
+        failure::text(&why)
+    ));
+}
+
 fn tell_not_revoked(screen: &Screen, vault: &str, why: anyhow::Error, after: Occasion) {
     let command = match after {
         Occasion::Join => "join",
@@ -74,12 +83,7 @@ impl Listener for Context<'_> {
             Notice::KeyStays { data, why } => {
                 screen.warn(format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)));
             }
-            Notice::ShutOutLater { name, why } => screen.warn(format!(
-                "{} is not shut out yet ({}). Potluck does that by itself as soon as it can, and keeps your words \
-                 on this computer for it",
-                human::name(name.as_bytes()),
-                failure::text(&why.into())
-            )),
+            Notice::ShutOutLater { name, why } => tell_shut_out_later(screen, name, why.into()),
             Notice::ShutOut { name, names } => tell_of_lost(screen, name, names),
             Notice::Searched { exposure, knows_time } => tell_of_search(screen, exposure, knows_time),
             Notice::CommandsLeftOut(file) => screen.warn(format!(
