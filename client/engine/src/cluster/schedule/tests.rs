@@ -219,7 +219,7 @@ fn a_download_limit_is_kept_and_causes_no_second_request() {
 
 fn any_home() -> impl Strategy<Value = Home> {
     let distance = prop_oneof![Just(Distance::House), Just(Distance::Across), Just(Distance::Relayed)];
-    let gives = (distance, 16..26).prop_map(|(distance, bits)| Home::Gives(distance, 1 << bits));
+    let gives = (distance, 16..26).prop_map(|(distance, bits)| Home::Gives(distance, 1_u64 << bits));
     prop_oneof![3 => gives, 2 => Just(Home::Away), 1 => Just(Home::Hangs), 1 => Just(Home::HasMovedIt)]
 }
 
