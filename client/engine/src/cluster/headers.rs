@@ -34,6 +34,9 @@ const USUAL_HOMES: usize = 4;
 /// Most nodes asked for their holdings at once.
 pub(super) const SEARCHES: usize = 32;
 
+/// A node that needs longer for a block is asked after the others. A finer order would send all probes to one disk.
+const SLOW_BLOCK: Duration = Duration::from_millis(500);
+
 /// Pause before the retry when no node had the header.
 const PAUSE: Duration = Duration::from_millis(400);
 
@@ -90,7 +93,8 @@ impl Cluster {
         nodes.sort_by_key(|node| !view.up.contains(node));
         // Among the likely holders, a connected one with a fast line answers sooner.
         let homes = self.cache.scheme().map_or(USUAL_HOMES, Scheme::n).min(nodes.len());
-        nodes[..homes].sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node)));
+        nodes[..homes]
+            .sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node) > SLOW_BLOCK));
         let mut nodes = nodes.into_iter();
         let (mut probes, mut hedges) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut more = 1;
