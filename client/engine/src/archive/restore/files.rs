@@ -335,6 +335,10 @@ impl<'a> Files<'a> {
         shared: Option<&mut OrderedFiles>,
         older: Option<fs::File>,
     ) -> Result<(), FileError> {
+        // An empty file is progress too.
+        if entry.size == 0 {
+            self.advance(0);
+        }
         if let Some(shared) = shared {
             while let Some(bytes) = shared.next_bytes().await {
                 self.append(writer, entry, &bytes).map_err(at(place))?;
