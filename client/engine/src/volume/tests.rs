@@ -250,7 +250,11 @@ async fn only_bytes_that_pass_once_are_a_stream() {
     view().set_stat(ino, SetStat { size: Some(1 << 30), ..SetStat::default() }, Caller::default()).unwrap();
     view().forget(ino, 1);
     let ino = mount.find(TOP, "film").await.unwrap();
-    assert_eq!([(); 2].map(|()| view().open(ino, Access::Reads).unwrap()), [true, false]);
+    for glance in [0..4096, 0..65_536, 0..65_537] {
+        assert!(view().open(ino, Access::Reads).unwrap(), "only its first chunk was read");
+        mount.read(ino, None, glance).await.unwrap();
+    }
+    assert!(!view().open(ino, Access::Reads).unwrap());
 }
 
 #[tokio::test]
