@@ -52,6 +52,14 @@ fn tell_shut_out_later(screen: &Screen, name: &str, why: anyhow::Error) {
     ));
 }
 
+fn tell_of_no_spare_copy(screen: &Screen, spreads: bool) {
+    let cure = match spreads {
+        true => "The first nightly backup after a friend has joined spreads them",
+        false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+    };
+    screen.warn(format!("your backups have no spare copy yet. {cure}"));
+}
+
 fn tell_not_revoked(screen: &Screen, vault: &str, why: anyhow::Error, after: Occasion) {
     let command = match after {
         Occasion::Join => "join",
@@ -145,13 +153,7 @@ impl Listener for Context<'_> {
                 self.tell_of_end(session);
                 self.tell_of_clock(session);
             }
-            Notice::NoSpareCopy { spreads } => {
-                let cure = match spreads {
-                    true => "The first nightly backup after a friend has joined spreads them",
-                    false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
-                };
-                screen.warn(format!("your backups have no spare copy yet. {cure}"));
-            }
+            Notice::NoSpareCopy { spreads } => tell_of_no_spare_copy(screen, spreads),
             Notice::NoAgentService(None) => screen.warn(
                 "no service is installed. After each boot, 'potluck join --yes --no-backup' starts the node and the agent",
             ),
