@@ -15,6 +15,19 @@ pub struct Notice {
     pub is_good: bool,
 }
 
+/// How much a notice may disturb.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Urgency {
+    /// It can wait for some days.
+    Normal,
+    /// Backups have stopped, or lack something.
+    High,
+    /// Data is lost, or will be unless somebody acts.
+    Urgent,
+}
+
 /// One way to reach a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

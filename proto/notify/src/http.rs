@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use potluck_proto::notice::{Channel, Notice, Targets};
+use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
 use serde_json::{Value, json};
 use ureq::http::Uri;
 use ureq::tls::{RootCerts, TlsConfig};
@@ -48,15 +48,18 @@ pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, St
     }
 }
 
-pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), String> {
+pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency: Urgency) -> Result<(), String> {
+    // Gotify's app makes a sound from 4 on, and shows a banner from 8 on.
+    let (ntfy_priority, gotify_priority) = match urgency {
+        Urgency::Normal => ("default", 4),
+        Urgency::Urgent => ("urgent", 10),
+        _ => ("high", 8),
+    };
     let address = address(targets, channel)?;
     let post = || address.authorize(client().post(&address.plain));
     let answer = match channel {
-        Channel::Ntfy => {
-            let priority = if notice.is_good { "default" } else { "high" };
-            post().query("title", &notice.title).query("priority", priority).send(&notice.text)
-        }
-        Channel::Webhook => post().content_type("application/json").send(as_json(notice).to_string()),
+        Channel::Ntfy => post().query("title", &notice.title).query("priority", ntfy_priority).send(&notice.text),
+        Channel::Webhook => post().content_type("application/json").send(as_json(notice, gotify_priority).to_string()),
         _ if notice.is_good => address.authorize(client().get(&address.plain)).call(),
         _ => {
             let (path, query) = address.plain.split_at(address.plain.find('?').unwrap_or(address.plain.len()));
@@ -80,12 +83,12 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Resu
 }
 
 /// Our own fields, then those of Gotify, Discord and Slack. Each of them ignores the others'.
-fn as_json(Notice { cause, title, text, is_good }: &Notice) -> Value {
+fn as_json(Notice { cause, title, text, is_good }: &Notice, priority: u8) -> Value {
     let whole = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
     let escaped = whole.chars().flat_map(|sign| "\\*_~`|[<#".contains(sign).then_some('\\').into_iter().chain([sign]));
     json!({
         "cause": cause, "good": is_good, "title": title, "text": text,
-        "message": text,
+        "message": text, "priority": priority,
         "content": String::from_iter(escaped.take(2000)), "allowed_mentions": { "parse": [] },
         "blocks": [{ "type": "section", "text": { "type": "plain_text", "text": whole } }], "mrkdwn": false,
     })

@@ -10,7 +10,7 @@ mod server;
 
 use std::time::Duration;
 
-use potluck_proto::notice::{Channel, Notice, Targets};
+use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
 
 pub use self::desktop::desktop_needs_witness;
 pub use self::flags::TargetFlags;
@@ -38,8 +38,19 @@ pub fn check(targets: &Targets) -> Result<(), NotifyError> {
     })
 }
 
-/// Sends a notice on one channel, within 20 seconds.
+/// Sends a notice on one channel, within 20 seconds. Bad news has a high urgency.
 pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), NotifyError> {
+    let urgency = if notice.is_good { Urgency::Normal } else { Urgency::High };
+    send_with_urgency(targets, channel, notice, urgency).await
+}
+
+/// The same with a chosen urgency, which ntfy and Gotify turn into a sound or a banner.
+pub async fn send_with_urgency(
+    targets: &Targets,
+    channel: Channel,
+    notice: &Notice,
+    urgency: Urgency,
+) -> Result<(), NotifyError> {
     let notice = Notice { title: notice.title.replace(char::is_control, " "), ..notice.clone() };
     let sending = async {
         if channel == Channel::Desktop {
@@ -48,7 +59,7 @@ pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Resul
         let targets = targets.clone();
         let call = move || match channel {
             Channel::Mail => mail::send(&targets, &notice),
-            _ => http::send(&targets, channel, &notice),
+            _ => http::send(&targets, channel, &notice, urgency),
         };
         tokio::task::spawn_blocking(call).await.map_err(|error| error.to_string())?
     };
