@@ -31,6 +31,8 @@ mod exit;
 pub mod human;
 mod lru;
 #[doc(hidden)]
+pub mod nightly;
+#[doc(hidden)]
 pub mod os;
 #[doc(hidden)]
 pub mod recovery;

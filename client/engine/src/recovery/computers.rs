@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
-use crate::agent::{Settings, masked};
 use crate::archive::paths::as_stored;
+use crate::nightly::{Settings, masked};
 use crate::session::{ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
 use crate::vault::entry::Kind;
 use crate::vault::path;

@@ -19,7 +19,8 @@ const FIRST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15 * 60);
 
 /// What a step does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum StepKind {
     /// Runs the user's own command before all else.
@@ -36,6 +37,8 @@ pub enum StepKind {
     Check,
     /// Stores old data with the present scheme.
     Recode,
+    /// Thins out, prunes and checks by the agent's own rules.
+    Housekeeping,
 }
 
 impl StepKind {
@@ -50,6 +53,7 @@ impl StepKind {
             Self::Prune => "prune",
             Self::Check => "check",
             Self::Recode => "vault recode",
+            Self::Housekeeping => "housekeeping",
         }
     }
 }

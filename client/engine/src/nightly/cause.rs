@@ -30,7 +30,7 @@ pub enum Cause {
 
 impl Cause {
     /// The cause under which a gap is told.
-    pub(super) fn of_gap(kind: GapKind) -> Self {
+    pub(crate) fn of_gap(kind: GapKind) -> Self {
         match kind {
             GapKind::Disk => Self::Failed,
             GapKind::Room => Self::Room,

@@ -23,7 +23,7 @@ pub struct Journal {
     /// When a run last went well.
     pub succeeded_ms: Option<u64>,
     /// Grows with each result, so that none misses its look.
-    pub(super) revision: u64,
+    pub(crate) revision: u64,
     /// The runs that have failed since.
     pub failures: u32,
     /// The oldest comes first. Only the last of several like failures stays.
@@ -35,7 +35,20 @@ pub struct Journal {
     /// What the last complete backup lacks: a copy of its record.
     pub gaps: Gaps,
     /// When the gaps of each cause last grew.
-    pub(super) grown_ms: BTreeMap<Cause, u64>,
+    pub(crate) grown_ms: BTreeMap<Cause, u64>,
+    /// The steps besides the backup that need a person. A step leaves the list when it has run.
+    pub stuck: Vec<StuckStep>,
+}
+
+/// A step that has failed or could not run, for a reason that does not pass by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StuckStep {
+    /// Which one.
+    pub step: StepKind,
+    /// A sentence that names no file.
+    pub why: String,
+    /// When it first got stuck.
+    pub since_ms: u64,
 }
 
 /// One try to back up and to keep house.
