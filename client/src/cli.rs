@@ -179,7 +179,8 @@ enum Command {
 }
 
 /// What the agent and the gateway log unless more is asked for.
-const USUAL_LOG: &str = "potluck::agent=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
+const USUAL_LOG: &str =
+    "potluck::agent=warn,potluck::page=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
 
 /// Threads for a client command's disk and CPU work. Neither needs more at once.
 const BLOCKING_THREADS: usize = 4;

@@ -16,6 +16,7 @@ mod machine;
 #[cfg(unix)]
 pub mod mount;
 mod os;
+mod page;
 
 use potluck_engine::human;
 pub use potluck_engine::{ExitCode, archive, session, tasks};

@@ -4,9 +4,12 @@
 //! reads a terminal or prints. A front end presents the questions, and finds the words for each notice and error.
 
 pub(crate) mod agent;
+pub(crate) mod agent_folder;
+pub(crate) mod agent_report;
 pub(crate) mod awake;
 #[cfg(feature = "embedded")]
 mod container;
+pub(crate) mod copies;
 #[cfg(feature = "embedded")]
 pub(crate) mod elevation;
 mod error;
@@ -32,11 +35,20 @@ mod waiting;
 #[cfg(feature = "embedded")]
 pub(crate) mod ways;
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 pub(crate) use self::error::{MachineError, Obstacle};
 pub(crate) use self::os::power;
 
 /// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
 const OWN_NODE: &str = ".node";
+
+/// The page sets this variable for the commands that it starts. They ask the desktop for rights, and not sudo.
+pub(crate) const FOR_PAGE: &str = "POTLUCK_FOR_PAGE";
+
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
 
 /// Whether `join` has set a node up for the vaults in this folder.
 pub(crate) fn has_node(home: &std::path::Path) -> bool {

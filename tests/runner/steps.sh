@@ -171,7 +171,7 @@ step_page() {
     need_node_modules tests/browser
     local tools=tests/browser/node_modules/.bin
     $tools/tsc --project tests/browser
-    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/agent/page/web \
+    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/page/web \
         tests/browser/{member,ways,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"

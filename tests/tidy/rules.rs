@@ -246,7 +246,7 @@ const RULES: [Rule; 21] = [
     },
     Rule {
         name: "the front end leaves decisions about data to the tasks",
-        within: &["client/gateway/", "client/src/agent", "client/src/cli", "client/src/machine"],
+        within: &["client/gateway/", "client/src/agent", "client/src/cli", "client/src/machine", "client/src/page"],
         except: &[],
         is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
     },

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 
 use super::worker::Worker;
-use super::{copies, now_ms};
+use crate::machine::{copies, now_ms};
 use crate::session::VaultFolder;
 
 /// The time between two looks for a disk, and the rest after a worker that could not note its failure.

@@ -11,13 +11,12 @@ use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
 
 use super::copying::Copying;
-use super::folder::AgentFolder;
 use super::gateway::Gateway;
-use super::now_ms;
-use super::page::Page;
-use super::report::{Activity, Report};
 use super::worker::Worker;
-use crate::machine::{line, power};
+use crate::machine::agent_folder::AgentFolder;
+use crate::machine::agent_report::{Activity, Report};
+use crate::machine::{line, now_ms, power};
+use crate::page::Page;
 use crate::session::{Home, VaultFolder};
 use crate::tasks::routine;
 

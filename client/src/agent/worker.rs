@@ -1,7 +1,7 @@
 //! A process of this program that works for the agent, at low priority.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tokio::process::ChildStderr;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::machine::agent::{options, usable};
 use crate::os::Group;
 use crate::session::VaultFolder;
 
@@ -36,16 +37,6 @@ pub(super) struct Worker {
     begun: Instant,
     /// When it is killed, once it has been asked to stop.
     kill_at: Option<Instant>,
-}
-
-/// The program's path. If that file was deleted, Linux still has the running one.
-pub(super) fn usable(program: &Path) -> PathBuf {
-    if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
-}
-
-/// The options that make a command work for the agent on a vault.
-pub(super) fn options(vault: &VaultFolder) -> [PathBuf; 4] {
-    ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
 }
 
 impl Worker {

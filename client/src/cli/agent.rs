@@ -17,12 +17,12 @@ use super::failure::{Missing, Usage};
 use super::open::start;
 use super::options::Options;
 use super::{signalled, status};
-use crate::agent::folder::AgentFolder;
-use crate::agent::page::thumbnail;
-use crate::agent::report::Report;
 use crate::agent::resident;
 use crate::machine::agent::OwnAgent;
+use crate::machine::agent_folder::AgentFolder;
+use crate::machine::agent_report::Report;
 use crate::machine::job::program;
+use crate::page::thumbnail;
 use crate::session::{Home, VaultFolder};
 use crate::{ExitCode, human};
 

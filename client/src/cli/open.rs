@@ -1,6 +1,7 @@
 //! `potluck open`: starts the agent if need be, and shows its page.
 
 use clap::Args;
+use potluck_engine::nightly::unattended;
 use serde_json::json;
 
 use super::context::Context;
@@ -8,9 +9,8 @@ use super::failure::Usage;
 use super::options::Options;
 use super::os;
 use crate::ExitCode;
-use crate::agent::folder::{AgentFolder, Running};
-use crate::agent::unattended;
 use crate::machine::agent::OwnAgent;
+use crate::machine::agent_folder::{AgentFolder, Running};
 use crate::machine::job::program;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{HomeError, SessionError, VaultFolder};

@@ -17,9 +17,9 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
-use crate::agent::copies;
 use crate::agent::gateway::Serving;
-use crate::agent::report::Report;
+use crate::machine::agent_report::Report;
+use crate::machine::copies;
 use crate::machine::scheduled;
 use crate::session::{Session, VaultFolder};
 use crate::tasks::status::{Concern, Reports, Status};
@@ -102,7 +102,8 @@ async fn gather(
 pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>) -> anyhow::Result<Status> {
     let (vault, mut status) = (context.folder()?, Status::default());
     status.patience = patience;
-    let open = async { Ok(Session::open(&context.environment, crate::agent::unattended(&vault)?, None).await?) };
+    let open =
+        async { Ok(Session::open(&context.environment, potluck_engine::nightly::unattended(&vault)?, None).await?) };
     gather(context, &vault, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
     Ok(status)
 }

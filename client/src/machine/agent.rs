@@ -11,8 +11,8 @@ use super::error::{MachineError, step};
 use super::job;
 use super::os::Login;
 use super::waiting::{FOR_AGENT, patiently};
-use crate::agent::folder::{AgentFolder, LOG, Running};
-use crate::agent::selection;
+use crate::machine::agent_folder::{AgentFolder, LOG, Running};
+use crate::page::selection;
 use crate::session::{Home, VaultFolder};
 
 /// The agent of one folder of vaults.
@@ -20,6 +20,16 @@ pub(crate) struct OwnAgent {
     home: PathBuf,
     folder: AgentFolder,
     pub(super) login: Login,
+}
+
+/// The program's path. If that file was deleted, Linux still has the running one.
+pub(crate) fn usable(program: &Path) -> PathBuf {
+    if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
+}
+
+/// The options that make a command work for the agent on a vault.
+pub(crate) fn options(vault: &VaultFolder) -> [PathBuf; 4] {
+    ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
 }
 
 /// A vault's settings, or those with which the agent would begin to look after it.

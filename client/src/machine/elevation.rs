@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::error::MachineError;
 use super::os::service_data;
 
-use crate::agent::FOR_PAGE;
+use crate::machine::FOR_PAGE;
 
 /// All that the helper runs, with the service's folder alone.
 const NODE_VERBS: &str = "about init join set status meet invite vaults delegate doctor show-key lock-key";

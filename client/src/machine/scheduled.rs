@@ -9,8 +9,8 @@ use potluck_engine::agent::Settings;
 use potluck_engine::recovery::Recovery;
 
 use super::job;
-use crate::agent::folder::AgentFolder;
 use crate::human;
+use crate::machine::agent_folder::AgentFolder;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
 use crate::tasks::routine::Record;

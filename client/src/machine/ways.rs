@@ -272,7 +272,7 @@ async fn finish<'a, G: Guide>(
         joined.former_latest = None;
     }
     if recovers {
-        crate::agent::folder::AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
+        crate::machine::agent_folder::AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
     }
     if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !are_notices_seen(asker).await? {
         host.listener.tell(Notice::Unseen);

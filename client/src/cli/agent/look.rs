@@ -6,9 +6,9 @@ use std::time::Duration;
 use potluck_engine::agent::{AgentFile, Findings, Hold, Journal, Settings, Told};
 use potluck_engine::recovery::Recovery;
 
-use crate::agent::report::Report;
 use crate::cli::context::Context;
 use crate::cli::status;
+use crate::machine::agent_report::Report;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Choices, Copies, Session, VaultFolder};
 use crate::tasks::routine::{Record, awaits_friends, to_spread};

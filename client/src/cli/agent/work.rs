@@ -2,16 +2,16 @@
 
 use anyhow::Context as _;
 use potluck_engine::agent::{AgentFile, Cause, Journal, Outcome, Settings, Told};
+use potluck_engine::nightly::unattended;
 use potluck_engine::recovery::Recovery;
 use potluck_proto::notice::{Channel, Notice};
 
-use crate::agent::folder::AgentFolder;
-use crate::agent::selection::Selection;
-use crate::agent::unattended;
 use crate::cli::context::Context;
 use crate::cli::profile::{Ran, Run, recovering, run_steps};
 use crate::cli::{Hosted, exit_code, gaps, os, signalled};
+use crate::machine::agent_folder::AgentFolder;
 use crate::machine::scheduled;
+use crate::page::selection::Selection;
 use crate::session::{Environment, Session, SessionError};
 use crate::tasks::housekeeping::Housekeeping;
 use crate::tasks::routine::Ending;

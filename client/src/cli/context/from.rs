@@ -10,9 +10,9 @@ use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;
 
 use super::Context;
-use crate::agent::copies;
 use crate::cli::failure::{Missing, NoKey};
 use crate::human;
+use crate::machine::copies;
 use crate::session::{Freshness, Opener, Session, VaultFolder};
 use crate::tasks::waiting;
 

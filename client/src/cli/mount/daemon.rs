@@ -87,7 +87,7 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
     let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = Context { home: Home::at(home?), ..context };
     context.options.sources =
-        context.options.sources.iter().map(|it| crate::agent::copies::real_path(it)).collect::<io::Result<_>>()?;
+        context.options.sources.iter().map(|it| crate::machine::copies::real_path(it)).collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));

@@ -7,7 +7,7 @@ use std::path::Path;
 use potluck_proto::durable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 
-use crate::agent::report::add_gaps;
+use crate::machine::agent_report::add_gaps;
 use crate::tasks::routine::Done;
 use crate::vault::gaps::Gap;
 

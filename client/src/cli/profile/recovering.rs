@@ -6,13 +6,11 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use potluck_engine::nightly::unattended;
 use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
 
 use super::reading::Profile;
 use crate::ExitCode;
-use crate::agent::folder::AgentFolder;
-use crate::agent::selection::keep_folders;
-use crate::agent::unattended;
 use crate::archive::{FileError, RestoreError};
 use crate::cli::context::Context;
 use crate::cli::failure::{self, NotCertain};
@@ -21,7 +19,9 @@ use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
 use crate::machine::MachineError;
+use crate::machine::agent_folder::AgentFolder;
 use crate::os::may_write;
+use crate::page::selection::keep_folders;
 use crate::session::{Home, Session, SessionError, VaultFolder};
 use crate::tasks::routine::{Done, Ending, StepId, StepKind, nightly_vault};
 use crate::vault::keyfile::Protection;

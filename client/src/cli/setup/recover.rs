@@ -13,8 +13,6 @@ use potluck_proto::text::same_name;
 
 use super::terminal::Terminal;
 use super::{arrive, needs_terminal};
-use crate::agent::folder::AgentFolder;
-use crate::agent::report::{Report, recovery_object};
 use crate::cli::context::Context;
 use crate::cli::context::from::Folders;
 use crate::cli::failure::{NotCertain, Usage};
@@ -24,6 +22,8 @@ use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::cluster::address::NodeAddress;
+use crate::machine::agent_folder::AgentFolder;
+use crate::machine::agent_report::{Report, recovery_object};
 use crate::machine::ways::{self, Loss, Way, Wishes};
 use crate::session::home::expanded;
 use crate::session::{Copies, VaultFolder};

@@ -8,12 +8,12 @@ use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use serde_json::json;
 
-use crate::agent::copies;
 use crate::cli::context::Context;
 use crate::cli::context::from::copy_below;
 use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
+use crate::machine::copies;
 use crate::session::{Copies, Progress, Session, UpdateOptions, Updated};
 use crate::{ExitCode, human};
 
@@ -143,11 +143,11 @@ pub(crate) async fn update(
 /// `agent copy`: updates the chosen copies that are due and there.
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, clock) = (context.folder()?, &context.environment.clock);
-    let download = crate::agent::selection::Selection::read(&vault).ok().and_then(|it| it.download_limit());
+    let download = crate::page::selection::Selection::read(&vault).ok().and_then(|it| it.download_limit());
     let speed = crate::session::Speed { download, ..context.environment.speed };
     let environment = crate::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
-        match Session::open(&environment, crate::agent::unattended(&vault)?, None).await {
+        match Session::open(&environment, potluck_engine::nightly::unattended(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, UpdateOptions::default()).await;

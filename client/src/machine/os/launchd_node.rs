@@ -12,7 +12,7 @@ use potluck_proto::durable;
 use potluck_proto::os::Termination;
 
 use super::launchd::{Resident, launchctl, service_data, user_home};
-use crate::agent::FOR_PAGE;
+use crate::machine::FOR_PAGE;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::job::launchd_job;
 use crate::machine::service::{ServiceNotice, erase_node, run, update_for};

@@ -16,8 +16,8 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
-use crate::agent::folder::AgentFolder;
-use crate::agent::{FOR_PAGE, worker};
+use crate::machine::agent_folder::AgentFolder;
+use crate::machine::{FOR_PAGE, agent};
 use crate::session::VaultFolder;
 
 /// Most bytes of a line from the process, and most warnings that are kept.
@@ -54,8 +54,8 @@ pub(super) type Place<'a> = (&'a Path, &'a VaultFolder);
 
 /// A command of this program for that vault.
 pub(super) fn command((program, vault): Place<'_>, words: &[&str]) -> Command {
-    let mut command = Command::new(worker::usable(program));
-    command.args(worker::options(vault)).args(words).env(FOR_PAGE, "1").stdin(Stdio::null()).kill_on_drop(true);
+    let mut command = Command::new(agent::usable(program));
+    command.args(agent::options(vault)).args(words).env(FOR_PAGE, "1").stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 

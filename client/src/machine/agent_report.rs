@@ -7,7 +7,7 @@ use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::folder::AgentFolder;
+use super::agent_folder::AgentFolder;
 use crate::human;
 use crate::session::{Choices, VaultFolder};
 use crate::vault::gaps::Gaps;
@@ -17,14 +17,14 @@ use crate::vault::gaps::Gaps;
 pub(crate) struct Activity {
     pub(crate) working: bool,
     /// When the last work began, in milliseconds since 1970.
-    pub(super) begun_ms: u64,
+    pub(crate) begun_ms: u64,
     /// The last line of progress, as `--json` prints it.
     pub(crate) progress: Option<Value>,
     pub(crate) waits_for: Option<Hold>,
 }
 
 impl Activity {
-    pub(super) fn file(vault: &VaultFolder) -> String {
+    pub(crate) fn file(vault: &VaultFolder) -> String {
         format!("activity-{}", vault.name())
     }
 }
@@ -135,7 +135,7 @@ impl Report {
         })
     }
 
-    pub(super) fn metrics(&self, vault: &VaultFolder) -> String {
+    pub(crate) fn metrics(&self, vault: &VaultFolder) -> String {
         let (mut gauges, Self { journal, told, .. }) =
             (Gauges::new("potluck_agent_", label("vault", vault.name())), self);
         let hold = self.paused_until_ms.map(|_| Hold::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));

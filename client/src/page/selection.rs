@@ -54,7 +54,7 @@ fn text(vault: &VaultFolder) -> anyhow::Result<String> {
 
 /// A profile that backs up into this vault.
 fn pointed_at(mut text: String, vault: &VaultFolder) -> anyhow::Result<String> {
-    let device = super::unattended(vault)?;
+    let device = potluck_engine::nightly::unattended(vault)?;
     let home = std::path::absolute(device.path())?.with_file_name("");
     text = set(&text, None, "home", &Value::from(&*home.to_string_lossy()).to_string())?;
     text = set(&text, None, "vault", &Value::from(device.name()).to_string())?;

@@ -36,12 +36,12 @@ pub(crate) struct Running {
     pub(crate) port: u16,
 }
 
-pub(super) fn secret() -> String {
+pub(crate) fn secret() -> String {
     human::hex(&rand::random::<[u8; 24]>())
 }
 
 /// Compares in constant time.
-pub(super) fn is_same(one: &str, other: &str) -> bool {
+pub(crate) fn is_same(one: &str, other: &str) -> bool {
     blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
 }
 
@@ -65,12 +65,12 @@ impl AgentFolder {
         self.0.join(name)
     }
 
-    pub(super) fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(&fs::read(self.path(name)).ok()?).ok()
     }
 
     /// Replaces a file that need not outlast a crash.
-    pub(super) fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn write(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
         let mut draft = tempfile::NamedTempFile::new_in(&self.0)?;
         draft.write_all(&serde_json::to_vec(value)?)?;
         // Unlike `persist`, this replaces a file that is being read on Windows too.
@@ -79,7 +79,7 @@ impl AgentFolder {
     }
 
     /// Becomes the one agent; `None` if another is.
-    pub(super) async fn claim(&self, port: u16) -> io::Result<Option<File>> {
+    pub(crate) async fn claim(&self, port: u16) -> io::Result<Option<File>> {
         let mut file = self.open(LOCK)?;
         // A command that looks for the agent holds the lock for a moment.
         for _ in 0..20 {
@@ -99,7 +99,7 @@ impl AgentFolder {
     }
 
     /// Whether the claimed file is gone, as with a home that was deleted or locked at logout.
-    pub(super) fn has_lost(&self, claim: &File) -> bool {
+    pub(crate) fn has_lost(&self, claim: &File) -> bool {
         !crate::os::is_same_file(claim, &self.path(LOCK))
     }
 
@@ -109,11 +109,11 @@ impl AgentFolder {
     }
 
     /// Says that the agent is about to let go of the lock, and will take it again as a new process.
-    pub(super) fn begin_renewal(&self) -> io::Result<()> {
+    pub(crate) fn begin_renewal(&self) -> io::Result<()> {
         self.write(RENEWING, &now_ms())
     }
 
-    pub(super) fn end_renewal(&self) {
+    pub(crate) fn end_renewal(&self) {
         // A file that stays expires.
         let _ = fs::remove_file(self.path(RENEWING));
     }
@@ -157,7 +157,7 @@ impl AgentFolder {
         self.open(&format!("now-{}", vault.name())).map(drop)
     }
 
-    pub(super) fn take_request(&self, vault: &VaultFolder) -> bool {
+    pub(crate) fn take_request(&self, vault: &VaultFolder) -> bool {
         fs::remove_file(self.path(&format!("now-{}", vault.name()))).is_ok()
     }
 
@@ -168,12 +168,12 @@ impl AgentFolder {
     }
 
     /// Whether a code is out that names the present port.
-    pub(super) fn awaits_visitor(&self) -> bool {
+    pub(crate) fn awaits_visitor(&self) -> bool {
         self.read::<(String, String, u64)>(CODE).is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_MS)
     }
 
     /// Uses a code up, and returns the name of its vault.
-    pub(super) fn redeem(&self, shown: &str) -> Option<String> {
+    pub(crate) fn redeem(&self, shown: &str) -> Option<String> {
         let (code, vault, made_ms): (String, String, u64) = self.read(CODE)?;
         (is_same(&code, shown) && fs::remove_file(self.path(CODE)).is_ok() && now_ms().abs_diff(made_ms) < CODE_MS)
             .then_some(vault)

@@ -12,7 +12,7 @@ use image::{DynamicImage, ImageDecoder, ImageReader};
 use tokio::io::AsyncWriteExt;
 
 use super::visit::{Item, Visit};
-use crate::agent::worker;
+use crate::machine::agent;
 use crate::session::Preview;
 use crate::vault::chunker::CHUNK_FIRST;
 
@@ -46,7 +46,7 @@ pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
 }
 
 async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
-    let mut command = tokio::process::Command::new(worker::usable(&visit.program));
+    let mut command = tokio::process::Command::new(agent::usable(&visit.program));
     command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let work = async {

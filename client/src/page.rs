@@ -8,6 +8,7 @@ mod guard;
 mod guiding;
 mod lan;
 mod putting;
+pub(crate) mod selection;
 pub(crate) mod thumbnail;
 mod visit;
 
@@ -29,7 +30,7 @@ use tokio::net::TcpListener;
 
 use self::lan::Lan;
 use self::visit::Visit;
-use super::folder::{AgentFolder, is_same};
+use crate::machine::agent_folder::{AgentFolder, is_same};
 use crate::session::Home;
 
 /// A page that nobody has looked at for so long is locked, and its vault is closed.
@@ -65,8 +66,8 @@ const ASSETS: [(&str, &str, &str); 17] = [
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
 ];
 
-pub(super) struct Page {
-    pub(super) port: u16,
+pub(crate) struct Page {
+    pub(crate) port: u16,
     lan: Option<Lan>,
     home: Home,
     program: PathBuf,
@@ -78,7 +79,7 @@ pub(super) struct Page {
 
 impl Page {
     /// Serves on a free port of loopback, and to the house if that is asked for, for as long as the process runs.
-    pub(super) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
+    pub(crate) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (port, used) = (listener.local_addr()?.port(), Mutex::new(Instant::now()));
         let (lan, wide) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
@@ -104,7 +105,7 @@ impl Page {
     }
 
     /// Says in the log how the house gets in. Returns whether it does, so that the agent is needed in any case.
-    pub(super) fn announce(&self) -> bool {
+    pub(crate) fn announce(&self) -> bool {
         self.lan.as_ref().inspect(|lan| lan.announce()).is_some()
     }
 
@@ -123,7 +124,7 @@ impl Page {
     }
 
     /// Whether any visitor is left, after the idle ones are locked out.
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         let mut visits = self.visits.lock();
         if visits.iter().any(|visit| Arc::strong_count(visit) > 1) {
             *self.used.lock() = Instant::now();
@@ -133,11 +134,11 @@ impl Page {
         !visits.is_empty()
     }
 
-    pub(super) fn is_forsaken(&self) -> bool {
+    pub(crate) fn is_forsaken(&self) -> bool {
         self.used.lock().elapsed() >= IDLE
     }
 
-    pub(super) fn was_used(&self) -> bool {
+    pub(crate) fn was_used(&self) -> bool {
         self.was_used.load(Ordering::Relaxed)
     }
 

@@ -15,8 +15,8 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::net::TcpListener;
 
 use super::{LIMITS, Page, guard};
-use crate::agent::folder::{AgentFolder, is_same, secret};
 use crate::archive::Secret;
+use crate::machine::agent_folder::{AgentFolder, is_same, secret};
 use crate::session::home::DEFAULT_VAULT;
 
 /// The variable with the address to listen on.

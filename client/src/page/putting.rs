@@ -16,7 +16,7 @@ use crate::tasks::browse::{Placing, PutBack};
 const NAMED: usize = 20;
 
 pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Option<PathBuf>) -> anyhow::Result<()> {
-    let into = into.map(|folder| crate::agent::selection::on_disk(&folder).unwrap_or(folder));
+    let into = into.map(|folder| crate::page::selection::on_disk(&folder).unwrap_or(folder));
     ensure!(into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()), "there is no such folder");
     let placing = into.map_or(if replace { Placing::Replace } else { Placing::KeepBoth }, Placing::Into);
     let cancel = {

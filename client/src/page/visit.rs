@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
+use potluck_engine::nightly::unattended;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::guiding::Guiding;
 use crate::ExitCode;
-use crate::agent::folder::{is_same, secret};
-use crate::agent::unattended;
+use crate::machine::agent_folder::{is_same, secret};
 use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
 use crate::tasks::browse::Source;
 use crate::vault::entry::Entry;

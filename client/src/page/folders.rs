@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use crate::agent::selection::on_disk;
 use crate::archive::paths::as_stored;
+use crate::page::selection::on_disk;
 
 const FOLDERS_LIMIT: usize = 2000;
 
