@@ -31,12 +31,14 @@ groups:
           or on (cluster, id, state)
           group by (cluster, id, name, state) (potluck_cluster_member_info and on (job, instance) potluck:witness == 1)
 
-      # Older nodes report a risk without its size. That counts as one byte.
+      # Older nodes report a risk without its size. That counts as one byte. A missing quorum is no such risk.
       - record: potluck:at_risk_bytes
         expr: >-
           max by (cluster) (potluck_cluster_at_risk_bytes > 0 and on (job, instance) potluck:witness)
           or max by (cluster)
-          (potluck:verdict{answer="careful"} and on (job, instance) potluck_cluster_spare_shards_min)
+          (potluck:verdict{answer="careful"} and on (job, instance) potluck_cluster_spare_shards_min
+          unless on (job, instance)
+          (potluck_cluster_vaults_without_quorum > 0 and potluck_cluster_spare_shards_min > 0))
           or 0 * max by (cluster) (potluck:witness)
 
       - record: potluck:short_stripes
@@ -73,6 +75,17 @@ groups:
           summary: "no target of cluster {{ $labels.cluster }} reaches a majority of the machines"
           description: "Repair stands still, and backups may fail. Bring machines back, or fix the network."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmajoritylost"
+
+      - alert: PotluckNoQuorum
+        # Without a majority, PotluckMajorityLost says so.
+        expr: min by (cluster) (potluck_cluster_vaults_without_quorum and on (job, instance) potluck:witness == 1) > 0
+        for: 30m
+        labels:
+          severity: look
+        annotations:
+          summary: "{{ $value }} of the vaults in cluster {{ $labels.cluster }} can save no backup"
+          description: "Too few of the machines that keep their newest state answer. Bring machines back."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potlucknoquorum"
 
       - alert: PotluckSingleDoor
         expr: >-

@@ -8,6 +8,7 @@ mod entrances;
 mod findings;
 mod members;
 mod older;
+mod quorums;
 mod spare;
 mod stripes;
 mod words;
@@ -19,9 +20,12 @@ use serde::Serialize;
 use self::cluster::Cluster;
 use self::findings::Findings;
 pub use self::members::{Member, State, VaultUse};
+#[doc(hidden)]
+pub use self::quorums::MissingQuorum;
 pub use self::stripes::{SPARES, Stripes};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
+use crate::ring::Ring;
 use crate::wire::StatusReply;
 
 /// What to try when machines that are switched on do not reach each other.
@@ -109,6 +113,35 @@ pub struct Overview {
     pub members: Vec<Member>,
 }
 
+/// All that a node shows of its cluster, worked out in one pass.
+#[doc(hidden)]
+pub struct ClusterJudgement {
+    /// As [`Overview::of`].
+    pub overview: Overview,
+    /// As [`Overview::by_vault`].
+    pub by_vault: BTreeMap<VaultId, Verdict>,
+    /// How many vaults can save no backup, because too few of their head replicas answer.
+    pub vaults_without_quorum: usize,
+}
+
+impl ClusterJudgement {
+    /// Takes the arguments of [`Overview::of`], and the table's ring.
+    #[must_use]
+    pub fn of<'a>(
+        table: &MemberTable,
+        ring: &Ring,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+    ) -> Self {
+        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let findings = cluster.by_vault(Some(ring));
+        let by_vault = findings.iter().map(|(vault, found)| (*vault, words::verdict(&cluster, found))).collect();
+        let found = Findings::worst(findings.into_values());
+        let vaults_without_quorum = found.without_quorum.len();
+        Self { overview: Overview::with(cluster, found), by_vault, vaults_without_quorum }
+    }
+}
+
 /// The reports of the members that answered.
 type Heard<'a> = BTreeMap<NodeId, &'a StatusReply>;
 
@@ -122,7 +155,11 @@ impl Overview {
         narrowest: Option<usize>,
     ) -> Self {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        let found = Findings::worst(cluster.by_vault().into_values());
+        let found = Findings::worst(cluster.by_vault(None).into_values());
+        Self::with(cluster, found)
+    }
+
+    fn with(cluster: Cluster<'_>, found: Findings) -> Self {
         let present = || cluster.members.iter().filter(|member| member.state != State::Lost);
         Self {
             verdict: words::verdict(&cluster, &found),
@@ -131,7 +168,7 @@ impl Overview {
             used_bytes: total(present().map(|member| member.used_bytes)),
             at_risk_bytes: if cluster.is_thin(&found) { found.weakest.bytes } else { 0 },
             unreadable_bytes: found.unreadable.map_or(0, |amount| amount.bytes),
-            vaults: members::vaults(table, &cluster.heard, &cluster.members),
+            vaults: members::vaults(cluster.table, &cluster.heard, &cluster.members),
             stripes: cluster.stripes,
             members: cluster.members,
         }
@@ -145,7 +182,7 @@ impl Overview {
         narrowest: Option<usize>,
     ) -> BTreeMap<VaultId, Verdict> {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        cluster.by_vault().into_iter().map(|(vault, found)| (vault, words::verdict(&cluster, &found))).collect()
+        cluster.by_vault(None).into_iter().map(|(vault, found)| (vault, words::verdict(&cluster, &found))).collect()
     }
 
     /// The verdict on one of them, in words for its owner.
@@ -157,7 +194,7 @@ impl Overview {
         vault: VaultId,
     ) -> Option<Verdict> {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        let own = cluster.by_vault().into_iter().find(|(other, _)| *other == vault);
+        let own = cluster.by_vault(None).into_iter().find(|(other, _)| *other == vault);
         own.map(|(_, found)| words::verdict_for(&cluster, &found, true))
     }
 }

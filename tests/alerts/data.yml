@@ -130,3 +130,28 @@ tests:
       - { series: 'potluck_cluster_at_risk_bytes{cluster="home",instance="a"}', values: 500x11 0x2 500x11 0x70 }
     alert_rule_test:
       - { alertname: PotluckDataAtRisk, eval_time: 4h, exp_alerts: [] }
+
+  - name: one target misses a quorum, then both do, then the majority goes too
+    interval: 10m
+    input_series:
+      - { series: 'potluck_cluster_majority{cluster="home",instance="a"}', values: 1x29 0x5 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="a"}', values: 2x35 }
+      - { series: 'potluck_cluster_vaults_without_quorum{cluster="home",instance="a"}', values: 3x35 }
+      - { series: 'potluck_cluster_verdict{cluster="home",instance="a",answer="careful"}', values: 1x35 }
+      - { series: 'potluck_cluster_verdict_info{cluster="home",instance="a",text="Careful."}', values: 1x35 }
+      - { series: 'potluck_cluster_spare_shards_min{cluster="home",instance="a"}', values: 1x35 }
+      - { series: 'potluck_cluster_majority{cluster="home",instance="b"}', values: 1x29 0x5 }
+      - { series: 'potluck_cluster_age_seconds{cluster="home",instance="b"}', values: 2x35 }
+      - { series: 'potluck_cluster_vaults_without_quorum{cluster="home",instance="b"}', values: 0x5 3x29 }
+    alert_rule_test:
+      - { alertname: PotluckNoQuorum, eval_time: 80m, exp_alerts: [] }
+      - alertname: PotluckNoQuorum
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: { severity: look, cluster: home }
+            exp_annotations:
+              summary: "3 of the vaults in cluster home can save no backup"
+              description: "Too few of the machines that keep their newest state answer. Bring machines back."
+              runbook_url: RUNBOOK.md#potlucknoquorum
+      - { alertname: PotluckDataAtRisk, eval_time: 4h, exp_alerts: [] }
+      - { alertname: PotluckNoQuorum, eval_time: 5h, exp_alerts: [] }

@@ -30,6 +30,8 @@ pub(crate) struct Gathered {
     pub overview: Overview,
     /// The verdict on each vault by itself.
     pub by_vault: BTreeMap<VaultId, Verdict>,
+    /// How many vaults can save no backup, because too few of their head replicas answer.
+    pub vaults_without_quorum: usize,
     /// The planner's scheme, and the room that is left with it.
     pub planned: (Scheme, Room),
     pub shares: Shares,

@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::entrances::Entrances;
 use super::findings::Findings;
 use super::older::Older;
+use super::quorums::Quorums;
 use super::spare::{self, Nodes};
 use super::{Heard, Member, State, Stripes, first_eight, members};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
 use crate::quorum::head_replicas;
+use crate::ring::Ring;
 use crate::scheme::{ASSUMED_UPTIME, default_scheme};
 use crate::short::Reason;
 use crate::stripe::SHARDS_LIMIT;
@@ -83,8 +85,8 @@ impl<'a> Cluster<'a> {
         found.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
     }
 
-    /// The findings on each vault. Nobody misses the data of one that has been ended.
-    pub(super) fn by_vault(&self) -> BTreeMap<VaultId, Findings> {
+    /// The findings on each vault. Nobody misses the data of one that has been ended. Passing the `ring` saves time.
+    pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Votes declare a node lost without anybody having looked at what it held.
         let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.heard.get(&node).copied())));
         let (nodes, older) = (nodes.collect(), Older::of(self.table, &self.heard, &self.stripes));
@@ -96,7 +98,13 @@ impl<'a> Cluster<'a> {
         }
         let vaults = self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault));
         let mut counts_of = |vault: VaultId| counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values();
-        vaults.map(|vault| (vault, self.vault(vault, counts_of(vault).collect(), &nodes, &older))).collect()
+        let quorums = Quorums::of(self.table, &self.heard, ring);
+        let judge = |vault: VaultId| {
+            let mut found = self.vault(vault, counts_of(vault).collect(), &nodes, &older);
+            found.without_quorum.extend(quorums.missing(&vault).map(|missing| (vault, missing)));
+            (vault, found)
+        };
+        vaults.map(judge).collect()
     }
 
     fn vault(&self, vault: VaultId, counts: Vec<Counted<'_>>, nodes: &Nodes<'_>, older: &Older<'_>) -> Findings {

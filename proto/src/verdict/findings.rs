@@ -1,7 +1,8 @@
 //! What is known of the weakest data, and how two such findings add up.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::quorums::MissingQuorum;
 use crate::id::{NodeId, VaultId};
 
 /// Some data.
@@ -36,6 +37,8 @@ pub(super) struct Findings {
     pub is_understated: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
     pub vital: BTreeSet<String>,
+    /// The vaults that can save no backup now.
+    pub without_quorum: BTreeMap<VaultId, MissingQuorum>,
 }
 
 impl Findings {
@@ -64,6 +67,7 @@ impl Findings {
             found.unreadable.inspect(|amount| worst.lose(amount, found.needed, found.awaited));
             worst.hiding.extend(found.hiding);
             worst.vital.extend(found.vital);
+            worst.without_quorum.extend(found.without_quorum);
             worst.is_counting |= found.is_counting;
             worst.is_understated |= found.is_understated;
         }

@@ -301,6 +301,35 @@ fn a_large_cluster_is_judged_by_the_replicas_that_answer() {
 }
 
 #[test]
+fn a_majority_that_is_no_quorum_gives_no_yes() {
+    let seven = |silent: &[usize]| World::new(7).with(&[vec![0, 1, 2, 3]], silent, silent);
+    let careful = "Careful: no backup can be saved until at least one of these machines is back: E, F and G.";
+    expect([
+        (seven(&[5, 6]), "Yes."),
+        (seven(&[4, 5, 6]), careful),
+        (World::new(7).with_margins(&[vec![0, 1, 2, 3]], &[], &[4, 5, 6]), careful),
+    ]);
+    assert_eq!(seven(&[4, 5, 6]).overview().verdict.may_fail, Some(2));
+    assert!(seven(&[2, 3, 4]).said().contains("Also, no backup can be saved"));
+}
+
+#[test]
+fn in_a_large_cluster_only_a_vaults_own_replicas_make_its_quorum() {
+    let world = World::new(30);
+    let ring = world.table.ring();
+    let list = ring.head_replicas(&VAULT);
+    let (replicas, others): (Vec<usize>, Vec<usize>) = (0..30).partition(|node| list.contains(&world.ids[*node]));
+    for (silent, answer, vaults) in
+        [(&others[..7], Answer::Yes, 0), (&replicas[..6], Answer::Yes, 0), (&replicas[..7], Answer::Careful, 1)]
+    {
+        let world = world.with(&[others[11..].to_vec()], silent, silent);
+        let judged = ClusterJudgement::of(&world.table, &ring, world.heard(), None);
+        assert_eq!((judged.by_vault[&VAULT].answer, judged.vaults_without_quorum), (answer, vaults));
+        assert_eq!(judged.overview, world.overview());
+    }
+}
+
+#[test]
 fn the_used_space_does_not_fall_while_a_machine_sleeps() {
     let vaults = vec![VaultBytes { vault: long_mark(&VAULT), bytes: 1000 }];
     let overview = one(&[], &[7]).change(0..7, |it| (it.used, it.vaults) = (1000, vaults.clone())).overview();

@@ -8,6 +8,7 @@ use super::findings::{Amount, Findings};
 use super::{Answer, Stripes, Verdict};
 use crate::human::{many, rough};
 use crate::id::{NodeId, VaultId};
+use crate::quorum::HEAD_REPLICAS_LIMIT;
 use crate::short::Reason;
 
 /// Most machines that one sentence names.
@@ -60,6 +61,9 @@ pub(super) fn verdict_for(cluster: &Cluster<'_>, found: &Findings, is_own: bool)
         spare if case.is_shut() => careful(&case.shut(), &case.how_to_open(), spare),
         spare if !cluster.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
         _ if stripes.malformed > 0 => careful("some data cannot be repaired", remedy(Reason::Malformed), None),
+        spare if !found.without_quorum.is_empty() => {
+            careful(&format!("{}. What is stored can still be read", case.no_backups()), BRING_BACK, spare)
+        }
         Some(spare) => case.safe(spare),
         None => said(Answer::Yes, "Yes. Nothing is stored yet.".into(), None, None),
     }
@@ -118,8 +122,14 @@ impl Case<'_> {
             }
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
-        let shut = if self.is_shut() { format!(" Also, {SHUT}.") } else { String::new() };
-        let text = format!("Careful: {risk}.{}{away}{shut}{}", self.owners(&self.found.weakest), self.caveat());
+        let also = if self.is_shut() {
+            format!(" Also, {SHUT}.")
+        } else if self.cluster.majority && !self.found.without_quorum.is_empty() {
+            format!(" Also, {}.", self.no_backups())
+        } else {
+            String::new()
+        };
+        let text = format!("Careful: {risk}.{}{away}{also}{}", self.owners(&self.found.weakest), self.caveat());
         said(Answer::Careful, text, Some(&advice), Some(spare))
     }
 
@@ -160,6 +170,25 @@ impl Case<'_> {
             _ => "one of the zones",
         };
         format!(" But if all machines of {which} {} fail together, some data cannot be read.", list(zones.collect()))
+    }
+
+    /// Which machines must return before every vault has a quorum of its head replicas again.
+    fn no_backups(&self) -> String {
+        let quorums = &self.found.without_quorum;
+        let lacking = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
+        let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
+        // In a small cluster, all vaults have the same replicas.
+        let whose = if self.is_own || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
+            String::new()
+        } else {
+            format!(" of {}", counted(quorums.len(), "vault"))
+        };
+        let verb = if lacking == 1 { "is" } else { "are" };
+        let names = self.names(&away);
+        format!(
+            "no backup{whose} can be saved until at least {} of these machines {verb} back: {names}",
+            number(lacking)
+        )
     }
 
     fn is_shut(&self) -> bool {

@@ -207,6 +207,7 @@ fn every_place_gives_the_same_true_answer() -> Result<()> {
     [2, 3].into_iter().try_for_each(|number| nodes.kill(number))?;
     watch.all_say("careful", "if one more machine fails", &[]);
     watch.prometheus.wait_for("potluck:at_risk_bytes > 3e6", PATIENCE, |clusters| clusters.len() == 1)?;
+    watch.prometheus.wait_for(r#"ALERTS{alertname="PotluckNoQuorum"}"#, PATIENCE, |alerts| alerts.len() == 1)?;
 
     nodes.kill(4)?;
     let paging = ["PotluckMajorityLost", "PotluckUnreadableStripes"];

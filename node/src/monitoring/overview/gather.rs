@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::NodeId;
 use potluck_proto::planner::{Planner, Room};
 use potluck_proto::shares::{Disks, Shares};
-use potluck_proto::verdict::{Answer, Overview, Verdict};
+use potluck_proto::verdict::{Answer, ClusterJudgement, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
 use tokio::sync::watch;
@@ -127,14 +127,15 @@ impl Memory {
             self.pages.extend(status.http.parse().map(|page: SocketAddr| (*node, page)));
         }
         let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
-        let overview = Overview::of(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
-        let by_vault = Overview::by_vault(&view.table, replies.iter().map(|(node, status)| (*node, status)), narrowest);
+        let reports = replies.iter().map(|(node, status)| (*node, status));
+        let ClusterJudgement { overview, by_vault, vaults_without_quorum } =
+            ClusterJudgement::of(&view.table, &view.ring, reports, narrowest);
         let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = Planner::of(&view.table).scheme();
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
         let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
         let shares = Shares::of(&view.table, &Disks::of(&view.table, scheme), books);
-        Gathered { overview, by_vault, planned, shares, pages: self.pages.clone(), view, at }
+        Gathered { overview, by_vault, vaults_without_quorum, planned, shares, pages: self.pages.clone(), view, at }
     }
 }
 

@@ -17,7 +17,9 @@ impl Core {
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
         let last = self.look();
-        text(last.view.table.cluster(), &last.overview, last.at.elapsed()) + &shares(&last.view.table, &last.shares)
+        let table = &last.view.table;
+        text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
+            + &shares(table, &last.shares)
     }
 }
 
@@ -46,7 +48,7 @@ pub(super) fn plain_name(member: &Member) -> String {
     member.name.clone().unwrap_or_else(|| member.id.short())
 }
 
-fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
+fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, age: Duration) -> String {
     let Overview { verdict, stripes, vaults, members, .. } = overview;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
     let line = |text: &str| text.replace(char::is_control, " ");
@@ -56,6 +58,8 @@ fn text(cluster: ClusterId, overview: &Overview, age: Duration) -> String {
     gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
     gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
     gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
+    let help = "Vaults that can save no backup, because too few of their head replicas answer.";
+    gauges.one("vaults_without_quorum", help, vaults_without_quorum as u64);
     gauges.one("age_seconds", "Time since the members were asked.", age.as_secs());
     gauges.one("capacity_bytes", "Space that the members offer.", overview.capacity_bytes);
     gauges.one("used_bytes", "Space that their shards take.", overview.used_bytes);
@@ -124,7 +128,7 @@ mod tests {
             });
         }
         let began = std::time::Instant::now();
-        let text = text(cluster, &overview, Duration::ZERO);
+        let text = text(cluster, &overview, 0, Duration::ZERO);
         println!("{} bytes in {:?}", text.len(), began.elapsed());
         assert!(text.len() <= 300_000);
         assert_eq!(text.matches(r#",zone="\\\"} 1 upz"#).count(), 300);

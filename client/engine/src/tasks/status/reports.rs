@@ -9,7 +9,7 @@ use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
 use potluck_proto::shares::{Disks, Shares};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Member, Overview, State, Verdict};
+use potluck_proto::verdict::{Member, MissingQuorum, Overview, State, Verdict};
 use potluck_proto::wire::StatusReply;
 
 use crate::cluster::NodeStatus;
@@ -38,6 +38,9 @@ pub struct Reports {
     pub shares: Shares,
     /// The verdict on the asking vault by itself.
     pub(super) own: Option<Verdict>,
+    /// Too few machines answer for the asking vault to save a backup.
+    #[doc(hidden)]
+    pub missing_quorum: Option<MissingQuorum>,
     room: Room,
     labels: BTreeMap<NodeId, String>,
 }
@@ -76,6 +79,7 @@ impl Reports {
             few_zones,
             odds,
             own: None,
+            missing_quorum: None,
             room,
             labels: table.labels(),
         }
@@ -88,6 +92,9 @@ impl Reports {
         let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
         reports.own =
             Overview::for_owner(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id());
+        let replicas = view.ring.head_replicas(&session.vault_id());
+        reports.missing_quorum =
+            MissingQuorum::among(&replicas, |replica| reports.replies().any(|(node, _)| node == *replica));
         let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), session.weakest_known());
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
