@@ -279,8 +279,12 @@ case_a_full_disk_under_the_keys_says_what_to_do() {
     ends 1 cp /dev/zero small/filler
     ends 1 potluck backup f --home small
     says "make room on this machine's disk"
+    truncate -s -80K small/filler
+    ends 0 potluck backup f --home small
+    says 'catalog .* nearly full.*Make room'
     rm small/filler
-    potluck backup f --home small
+    ends 0 potluck backup f --home small
+    never_says catalog
 }
 
 case_a_mount_that_died() {

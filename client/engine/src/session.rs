@@ -45,6 +45,8 @@ pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
 pub use self::history::state::{Freshness, Rollback, State};
+#[doc(hidden)]
+pub use self::local::catalog::fault::CatalogFault;
 pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::choices::Choices;
 #[doc(hidden)]
@@ -183,6 +185,20 @@ impl Session {
     pub fn cache_on_disk(&self, bytes: u64) -> std::io::Result<()> {
         let bytes = if self.has_only_folders() { 0 } else { bytes };
         self.inner.fetcher.cache_on_disk(&self.inner.folder.path().join("cache"), bytes)
+    }
+
+    /// Why this machine's catalog cannot be used now. It costs one small write, and asks no node.
+    #[doc(hidden)]
+    pub async fn catalog_fault(&self) -> Option<CatalogFault> {
+        let catalog = (!self.has_only_folders()).then(|| self.inner.fetcher.catalog().clone())?;
+        self.blocking(move || catalog.probe()).await.ok()?
+    }
+
+    /// A warning with advice, if a job of this session had to do without the catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn catalog_warning(&self) -> Option<String> {
+        self.inner.fetcher.catalog().first_fault().map(|fault| format!("{fault}. {}", fault.advice()))
     }
 
     /// This device's id.

@@ -140,6 +140,9 @@ fn tell(
 ) -> anyhow::Result<()> {
     let new = progress.bytes_new.load(Ordering::Relaxed);
     let scheme = session.scheme_for_now();
+    if let Some(warning) = session.catalog_warning() {
+        screen.warn(warning);
+    }
     if screen.json {
         screen.object(&serde_json::json!({
             "files": stats.files,

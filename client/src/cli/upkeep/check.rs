@@ -86,6 +86,9 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     let checked = session.check(&state, portion, &progress).await?;
     drop(meter);
     let screen = context.screen;
+    if let Some(warning) = session.catalog_warning() {
+        screen.warn(warning);
+    }
     let lacking = |spare| checked.lacking.iter().filter(|stripe| stripe.spare().min(Some(1)) == spare).count() as u64;
     if screen.json {
         let mut object = json!(checked);

@@ -145,6 +145,9 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
             human::size(pruned.trash_bytes)
         ))?;
     }
+    if let Some(warning) = session.catalog_warning() {
+        screen.warn(warning);
+    }
     if let Some(why) = &pruned.degraded {
         screen.warn(why);
     }

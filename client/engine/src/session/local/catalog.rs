@@ -1,10 +1,11 @@
 //! The catalog: what this machine has learnt about its vault, so that a job need not ask the cluster again.
 //!
 //! It is one SQLite database, which all processes of the machine share. It stays a cache. Each record is encrypted and
-//! authenticated, and states a fact that never changes. So a lost, stale or damaged record is a miss, and costs only
-//! time. No failure of the catalog fails a job. Layout: FORMAT.md, "Catalog".
+//! authenticated, and states a fact that never changes. So a lost, stale or damaged record is a miss, and costs time
+//! or a second upload. No failure of the catalog fails a job. Layout: FORMAT.md, "Catalog".
 
 pub(in crate::session) mod chunks;
+pub(in crate::session) mod fault;
 pub(crate) mod journal;
 pub(in crate::session) mod objects;
 mod sealing;
@@ -21,6 +22,7 @@ use potluck_proto::sync::Mutex;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
+use self::fault::CatalogFault;
 use self::sealing::Sealing;
 use super::disk_cache::mark_as_cache;
 use crate::os::files::space;
@@ -61,7 +63,7 @@ pub(crate) struct Catalog {
     folder: PathBuf,
     sealing: Sealing,
     open: OnceLock<Option<Open>>,
-    has_warned: AtomicBool,
+    first_fault: OnceLock<CatalogFault>,
     was_emptied: AtomicBool,
 }
 
@@ -77,13 +79,44 @@ type Failure = Box<dyn std::error::Error>;
 
 impl Catalog {
     pub(in crate::session) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
-        let (open, has_warned, was_emptied) = Default::default();
-        Self { folder, sealing: Sealing::new(&keys.content, &[]), open, has_warned, was_emptied }
+        let (open, first_fault, was_emptied) = Default::default();
+        Self { folder, sealing: Sealing::new(&keys.content, &[]), open, first_fault, was_emptied }
     }
 
     /// Never opens it, for a session whose vault is on a local disk anyway.
     pub(in crate::session) fn do_without(&self) {
         self.open.get_or_init(|| None);
+    }
+
+    /// The first fault that this session's jobs have met.
+    pub(in crate::session) fn first_fault(&self) -> Option<&CatalogFault> {
+        self.first_fault.get()
+    }
+
+    /// Tries whether the catalog takes a record now. No file keeps the answer, as a full disk could not take one.
+    pub(in crate::session) fn probe(&self) -> Option<CatalogFault> {
+        let probe = |open: &Open| match is_nearly_full(&open.beside) {
+            true => Some(self.disk_full()),
+            false => open.try_write().err().map(|error| self.unusable(&error)),
+        };
+        match self.opened() {
+            Some(open) => probe(open),
+            // The cause may have passed since this session began.
+            None => Open::at(&self.folder).map_or_else(|error| Some(self.unusable(&error)), |open| probe(&open)),
+        }
+    }
+
+    fn disk_full(&self) -> CatalogFault {
+        CatalogFault::DiskFull { folder: self.folder.clone() }
+    }
+
+    /// A full disk causes errors of many kinds, and most do not name it.
+    fn unusable(&self, error: &dyn std::fmt::Display) -> CatalogFault {
+        let nearest = self.folder.ancestors().find_map(|folder| File::open(folder).ok());
+        if nearest.is_some_and(|folder| is_nearly_full(&folder)) {
+            return self.disk_full();
+        }
+        CatalogFault::Unusable { folder: self.folder.clone(), why: error.to_string() }
     }
 
     fn opened(&self) -> Option<&Open> {
@@ -98,8 +131,8 @@ impl Catalog {
 
     /// Makes a change that adds records, unless the disk is nearly full.
     fn add<T>(&self, change: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Option<T> {
-        if space(&self.opened()?.beside).is_ok_and(|(size, free)| free < SPARED.min(size / 10)) {
-            self.warn(&"its disk is nearly full");
+        if is_nearly_full(&self.opened()?.beside) {
+            self.note(self.disk_full());
             return None;
         }
         self.write(change)
@@ -128,12 +161,20 @@ impl Catalog {
         }
     }
 
-    fn warn(&self, error: &dyn std::fmt::Display) {
-        if !self.has_warned.swap(true, Ordering::Relaxed) {
-            let folder = self.folder.display();
-            tracing::warn!(%error, %folder, "the catalog cannot be used: jobs take longer, and may not resume");
-        }
+    pub(in crate::session) fn warn(&self, error: &dyn std::fmt::Display) {
+        self.note(self.unusable(error));
     }
+
+    fn note(&self, fault: CatalogFault) {
+        self.first_fault.get_or_init(|| {
+            tracing::warn!("{fault}");
+            fault
+        });
+    }
+}
+
+fn is_nearly_full(on_disk: &File) -> bool {
+    space(on_disk).is_ok_and(|(size, free)| free < SPARED.min(size / 10))
 }
 
 impl Open {
@@ -153,6 +194,19 @@ impl Open {
         let reading = connect()?;
         reading.execute_batch(SETTINGS)?;
         Ok(Self { reading: Mutex::new(reading), writing: Mutex::new(writing), beside })
+    }
+
+    /// Writes one page as it is, without waiting for other processes.
+    fn try_write(&self) -> rusqlite::Result<()> {
+        let writing = self.writing.lock();
+        writing.busy_timeout(Duration::ZERO)?;
+        let written = writing.execute_batch("PRAGMA user_version = 1");
+        writing.busy_timeout(BUSY)?;
+        match written {
+            // Another process is writing, or the next job will fill the catalog anew.
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) || is_damage(&error) => Ok(()),
+            written => written,
+        }
     }
 }
 

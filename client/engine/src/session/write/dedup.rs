@@ -123,8 +123,8 @@ impl Writer {
             list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
         });
         let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
-        let owner = owner.inspect_err(|error| tracing::warn!(%error, "the index of chunks cannot be used")).ok();
         let catalog = session.inner.fetcher.catalog().clone();
+        let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
         let opened = session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(sweep, list))).await?;
         let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
         self.upload.use_index(index.clone());

@@ -35,6 +35,9 @@ pub(super) fn print_summary(
     time: Duration,
 ) -> anyhow::Result<()> {
     let (screen, BackedUp { stats, committed, .. }) = (context.screen, done);
+    if let Some(warning) = session.catalog_warning() {
+        screen.warn(warning);
+    }
     if done.bytes == 0 && stats.gone > 0 && done.complete {
         screen.warn(format!(
             "this snapshot has no data, and {} of the last one are not in it: is everything excluded?",

@@ -166,3 +166,16 @@ fn damage_gives_misses_and_never_a_wrong_record() {
     }
     assert!(misses > 0);
 }
+
+#[test]
+fn a_fault_ends_with_its_cause_and_another_writer_is_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let obstacle = folder.path().join("catalog").join(FILE);
+    std::fs::create_dir_all(&obstacle).unwrap();
+    let catalog = open(folder.path());
+    assert!(matches!(catalog.probe(), Some(CatalogFault::Unusable { .. })));
+    std::fs::remove_dir(obstacle).unwrap();
+    assert_eq!(catalog.probe(), None);
+    assert!(catalog.first_fault().is_some());
+    assert_eq!(open(folder.path()).write(|_| Ok(catalog.probe())), Some(None));
+}

@@ -1,0 +1,48 @@
+//! Why the catalog cannot be used, in words for the member.
+
+use std::fmt;
+use std::path::PathBuf;
+
+/// Why this machine's catalog takes no new records. Jobs still work, but may upload what the vault already has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CatalogFault {
+    /// Its disk is full, or nearly so.
+    DiskFull {
+        /// The catalog's folder.
+        folder: PathBuf,
+    },
+    /// It cannot be opened or written, for example on a file system without locks.
+    Unusable {
+        /// The catalog's folder.
+        folder: PathBuf,
+        /// The error.
+        why: String,
+    },
+}
+
+impl CatalogFault {
+    /// What to do, as a sentence.
+    #[must_use]
+    pub fn advice(&self) -> &'static str {
+        match self {
+            Self::DiskFull { .. } => "Make room on that disk.",
+            Self::Unusable { .. } => {
+                "Check that you may write there, and that its disk has room and supports file locks."
+            }
+        }
+    }
+}
+
+impl fmt::Display for CatalogFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (folder, why) = match self {
+            Self::DiskFull { folder } => (folder, "its disk is nearly full"),
+            Self::Unusable { folder, why } => (folder, why.as_str()),
+        };
+        write!(
+            f,
+            "the catalog in {} cannot be used ({why}), so backups may upload and store the same data again",
+            folder.display()
+        )
+    }
+}
