@@ -558,6 +558,7 @@ impl Session {
 /// Checking, pruning and recoding.
 impl Session {
     /// Checks a state and all its snapshots, continuing past any damage. An interrupted check goes on where it was.
+    /// If a prune has taken stripes of that state meanwhile, the result is about the newest state.
     pub async fn check(
         &self,
         state: &State,
@@ -731,7 +732,7 @@ impl Session {
     }
 
     /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an
-    /// altered program prunes that way.
+    /// altered program prunes that way. If the vault was pruned after `state`, the newest state is judged.
     pub async fn endangered(&self, state: &State) -> Result<u64, SessionError> {
         Box::pin(upkeep::pruning::endangered(self, state)).await
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck::session::{Session, SessionError};
+use potluck::session::{Portion, Progress, Session, SessionError};
 use potluck::vault::commit::RootPointer;
 use potluck::vault::entry::Content;
 use potluck::vault::keyfile::{self, Protection};
@@ -278,14 +278,18 @@ fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock()
 }
 
 #[test]
-fn only_the_words_free_space_at_once() {
+fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_fault() {
     play(async |scene| {
+        let overtaken = scene.laptop.state().await.unwrap();
         let (sweep, laptop) = (scene.delete_all().await, &scene.laptop);
+        assert_eq!(laptop.endangered(&overtaken).await.unwrap(), 0);
         assert!(matches!(laptop.free(sweep).await, Err(SessionError::NotOwner)));
         laptop.unlock(scene.sheet.secret.clone()).unwrap();
         laptop.free(sweep).await.unwrap();
         laptop.follow_sweep(sweep).await;
         scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
+        let checked = laptop.check(&overtaken, Some(Portion::all()), &Progress::default()).await.unwrap();
+        assert!(checked.wrong.is_empty() && checked.lacking.is_empty(), "{checked:?}");
     });
 }
 

@@ -169,6 +169,10 @@ async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State)
         return ExitCode::Success;
     }
     if guard.delay_seconds > 0 {
+        // A check takes hours. Against its old state, what was added since would look deleted. A thief may have spoiled
+        // the newest state, though.
+        let newest = session.state().await;
+        let state = newest.as_ref().unwrap_or(state);
         waiting(screen, "the vault's history", guard.search(session, state, SEARCH_DEADLINE)).await;
         guard.large_deletions.iter().for_each(|large| screen.warn(large.text()));
         if !guard.searched {

@@ -2,7 +2,7 @@
 //! contents are read and verified too.
 //!
 //! A check fetches the trees from the cluster even if the catalog has them. Its journal names all that was found sound,
-//! so nothing is read twice, not even after an interruption.
+//! so nothing is read twice, not even after an interruption. If a prune overtakes it, it goes on with the newest state.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
 
+use super::needs::OVERTAKEN_LIMIT;
 use crate::cluster::ReadError;
 use crate::cluster::missing::ASKED_AT_ONCE;
 use crate::session::read::fetch::Source;
@@ -85,12 +86,8 @@ pub(in crate::session) async fn check(
     let name = journal.name(&[b"seed"]);
     let seed = journal.number(name).unwrap_or(seed);
     journal.set(name, &seed.to_le_bytes());
-    let mut reader = session.reader(state);
-    reader.source = Source::Again(Arc::new((Portion::all(), journal.clone())));
-    let (read, trees) = (read.map(|portion| Portion { seed, ..portion }), all_trees(&state.root, &state.snapshots));
-    let Survey { footprint, .. } = reader.survey(trees.clone()).await;
-    let check = Check { session, state, journal: &journal, read, proved: Portion::all(), progress };
-    check.run(&reader, Traversal::over(reader.keys(), trees), footprint).await
+    let read = read.map(|portion| Portion { seed, ..portion });
+    Check { session, journal, read, sampled: None, progress }.run(state.clone()).await
 }
 
 impl Session {
@@ -101,26 +98,20 @@ impl Session {
         portion: Portion,
         progress: &Progress,
     ) -> Result<Checked, SessionError> {
-        let (journal, trees) = (Arc::new(self.journal(&[b"sample"])), all_trees(&state.root, &state.snapshots));
+        let journal = Arc::new(self.journal(&[b"sample"]));
         // It is short, and is to read anew what was sound last time.
         journal.end();
-        // This tells the catalog which trees the nodes have lost.
-        drop(self.needed(state).await);
-        let mut reader = self.reader(state).with_catalog();
-        let Survey { footprint, others, .. } = reader.survey_for(trees.clone(), &|stripe| portion.has(stripe)).await;
-        reader.source = Source::Again(Arc::new((portion, journal.clone())));
-        let check = Check { session: self, state, journal: &journal, read: Some(portion), proved: portion, progress };
-        check.run(&reader, Traversal::over(reader.keys(), trees).without(others), footprint).await
+        Check { session: self, journal, read: Some(portion), sampled: Some(portion), progress }.run(state.clone()).await
     }
 }
 
 /// One run of a check.
 struct Check<'a> {
     session: &'a Session,
-    state: &'a State,
-    journal: &'a Journal,
+    journal: Arc<Journal>,
     read: Option<Portion>,
-    proved: Portion,
+    /// The only stripes to look at, if this is a sample.
+    sampled: Option<Portion>,
     progress: &'a Progress,
 }
 
@@ -128,27 +119,48 @@ struct Check<'a> {
 type Read = (u128, u64, u32, Option<Broken>);
 
 impl<'a> Check<'a> {
-    fn run(
-        self,
-        reader: &'a Reader,
-        traversal: Traversal<'a>,
-        footprint: Footprint,
-    ) -> BoxFuture<'a, Result<Checked, SessionError>> {
+    fn run(self, mut state: State) -> BoxFuture<'a, Result<Checked, SessionError>> {
         Box::pin(async move {
-            let Self { session, state, .. } = self;
-            // The progress is that of the reading, if there is any, and else that of the proofs.
-            let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.has(stripe)));
-            self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
-            let mut checked = Checked::default();
-            let stripes = self.walk(reader, traversal, &mut checked).await;
-            checked.losses = session.losses(state, &checked.wrong).await?;
-            let silent = self.prove(stripes, &footprint, &mut checked).await;
-            session.report_lacking(state, &checked.lacking).await;
-            checked.away = session.with_those_called_lost(silent).len();
-            session.name_unreadable(state, self.read, &mut checked).await;
+            let mut checked = self.pass(&state).await;
+            for _ in 0..OVERTAKEN_LIMIT {
+                if checked.wrong.is_empty() && checked.lacking.is_empty() {
+                    break;
+                }
+                let Some(newer) = self.session.pruned_since(&state).await else { break };
+                state = newer;
+                self.progress.bytes_read.store(0, Ordering::Relaxed);
+                self.progress.files.store(0, Ordering::Relaxed);
+                checked = self.pass(&state).await;
+            }
+            checked.losses = self.session.losses(&state, &checked.wrong).await?;
+            self.session.report_lacking(&state, &checked.lacking).await;
+            self.session.name_unreadable(&state, self.read, &mut checked).await;
             self.journal.end();
             Ok(checked)
         })
+    }
+
+    /// Reads and proves those parts of a state that the journal does not name as sound.
+    async fn pass(&self, state: &State) -> Checked {
+        let trees = all_trees(&state.root, &state.snapshots);
+        let mut reader = self.session.reader(state);
+        reader.source = Source::Again(Arc::new((self.sampled.unwrap_or(Portion::all()), self.journal.clone())));
+        let Survey { footprint, others, .. } = match self.sampled {
+            None => Survey { others: HashSet::new(), ..reader.survey(trees.clone()).await },
+            Some(portion) => {
+                // This tells the catalog which trees the nodes have lost.
+                drop(self.session.needed(state).await);
+                reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.has(stripe)).await
+            }
+        };
+        // The progress is that of the reading, if there is any, and else that of the proofs.
+        let counted = footprint.iter().filter(|(stripe, _)| self.read.is_none_or(|portion| portion.has(stripe)));
+        self.progress.total.store(counted.map(|(_, used)| used.bytes()).sum(), Ordering::Relaxed);
+        let mut checked = Checked::default();
+        let stripes = self.walk(&reader, Traversal::over(reader.keys(), trees).without(others), &mut checked).await;
+        let silent = self.prove(stripes, &footprint, &mut checked).await;
+        checked.away = self.session.with_those_called_lost(silent).len();
+        checked
     }
 
     /// Walks the trees and reads their chunks. Returns the stripes to prove.
@@ -173,7 +185,9 @@ impl<'a> Check<'a> {
             let Some(met) = met else { break };
             // Objects merged in memory are not in any stripe yet.
             let stripe = met.place().map(|at| at.stripe);
-            stripes.extend(stripe.filter(|stripe| !stripes.contains(stripe) && self.proved.has(stripe)));
+            stripes.extend(
+                stripe.filter(|stripe| !stripes.contains(stripe) && self.sampled.is_none_or(|it| it.has(stripe))),
+            );
             let (near, chunk) = match met {
                 Visit::Chunk(near, chunk) if self.read.zip(stripe).is_some_and(|(it, stripe)| it.has(&stripe)) => {
                     (near, chunk)

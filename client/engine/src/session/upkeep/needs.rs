@@ -6,6 +6,7 @@ use std::collections::HashSet;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use potluck_proto::head::Causality;
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sweep::Sweep;
@@ -27,6 +28,9 @@ const SAVED_AT_ONCE: usize = 1024;
 /// The nodes are asked about all stripes if there are no more than this. That takes a second at most.
 const FEW: usize = 1024;
 
+/// How often a job that has found a fault turns to a newer state. A thief who keeps pruning cannot put it off for ever.
+pub(super) const OVERTAKEN_LIMIT: usize = 3;
+
 /// What some trees need.
 pub(in crate::session) struct Needed {
     pub(in crate::session) footprint: Footprint,
@@ -37,6 +41,17 @@ pub(in crate::session) struct Needed {
 }
 
 impl Session {
+    /// The newest state, if the vault may have been pruned since `state` was read. A prune rightly condemns stripes
+    /// that only older states need, so a fault in those says nothing. `None` also if the newest cannot be read.
+    pub(super) async fn pruned_since(&self, state: &State) -> Option<State> {
+        if self.has_only_folders() {
+            return None;
+        }
+        let newest = self.state().await.ok().filter(|newest| !newest.unread)?;
+        let is_newer = newest.vector.compare(&state.vector) == Causality::After;
+        (is_newer && (newest.sweep.is_none() || newest.sweep != state.sweep)).then_some(newest)
+    }
+
     /// What a state and its snapshots need.
     pub(in crate::session) async fn needed(&self, state: &State) -> Needed {
         self.needed_by(&self.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await

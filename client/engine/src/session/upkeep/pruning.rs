@@ -12,6 +12,7 @@ use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 
+use super::needs::OVERTAKEN_LIMIT;
 use super::repack::Vacating;
 use crate::cluster::ReadError;
 use crate::session::history::ancestry::ANCESTORS;
@@ -126,10 +127,25 @@ pub(in crate::session) async fn endangered(session: &Session, state: &State) -> 
     if session.guard().delay.is_zero() {
         return Ok(0);
     }
+    let mut state = state.clone();
+    let mut overtaken = 0;
+    loop {
+        let parts = condemned_parts(session, &state).await;
+        if parts == 0 || overtaken == OVERTAKEN_LIMIT {
+            return Ok(parts);
+        }
+        let Some(newer) = session.pruned_since(&state).await else { return Ok(parts) };
+        state = newer;
+        overtaken += 1;
+    }
+}
+
+/// How many parts of a state the sweeps condemn that the nodes follow now.
+async fn condemned_parts(session: &Session, state: &State) -> u64 {
     let waiting = session.follow_sweep(0).await.into_iter().filter(|reply| reply.ripe.is_some());
     let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
     if lists.is_empty() {
-        return Ok(0);
+        return 0;
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
     let misleading = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
@@ -142,7 +158,7 @@ pub(in crate::session) async fn endangered(session: &Session, state: &State) -> 
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
-    Ok(misleading + session.cluster().count_waiting(&Vec::from_iter(suspects)).await)
+    misleading + session.cluster().count_waiting(&Vec::from_iter(suspects)).await
 }
 
 pub(in crate::session) async fn forgotten(
