@@ -18,7 +18,7 @@ use potluck_engine::tasks::moving::Move;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{Device, SimCluster};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{another, create, newest, noise};
+use potluck_tests::vaults::{another, create, newest, noise, prune, swept};
 use tokio::time::sleep;
 
 use super::{seconds, seed};
@@ -81,14 +81,26 @@ fn write_files(folder: &Path, count: u64) {
 }
 
 #[test]
-fn a_backup_goes_on_inside_its_last_file() {
-    with_vault(async |_, session, folder| {
+fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
+    with_vault(async |cluster, session, folder| {
         let (film, bytes) = (folder.join("film"), noise(1, 80 * MB as usize));
         fs::write(&film, &bytes).unwrap();
         let source = Source::files(std::slice::from_ref(&folder)).unwrap();
         let backup = Backup::new(&session, &source, BackupOptions::default());
-        kill_after_rest(run(&backup, &session), &backup.progress.bytes_read, [MB, 70 * MB]).await;
+        kill_after_rest(run(&backup, &session), &backup.progress.bytes_read, [10 * MB, 70 * MB]).await;
         assert_eq!(Vec::from_iter(snapshots(&session).await.iter().map(|it| it.snapshot.complete)), [false]);
+        let other = another(cluster, &session).await;
+        swept(&other, prune(&other).await, 1).await;
+
+        let incomplete = other.state().await.unwrap().at(&snapshots(&other).await[0].snapshot);
+        let reader = other.reader(&incomplete);
+        let mut scan = reader.scan(Default::default());
+        let mut folders = 0;
+        while let Some((key, _)) = scan.next().await.unwrap() {
+            assert!(key.ends_with(b"/"), "{key:?} is shown");
+            folders += 1;
+        }
+        assert_eq!(incomplete.bytes, 0);
 
         // A simulated machine has no change times, so a backup that read the start again would store these zeros.
         let (file, modified) =
@@ -97,6 +109,7 @@ fn a_backup_goes_on_inside_its_last_file() {
         back_up(&session, &folder).await;
         let (resumed, found) = stored(&session, &film).await;
         assert!(found == bytes);
+        assert_eq!(snapshots(&session).await[0].snapshot.files.as_ref().unwrap().count, folders + 1);
         fs::write(&film, &bytes).unwrap();
         back_up(&session, &folder).await;
         assert!(session.same_content(&resumed, &stored(&session, &film).await.0), "it was cut elsewhere");

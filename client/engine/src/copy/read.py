@@ -50,7 +50,7 @@ except ImportError as missing:
     sys.exit(f"read.py: {missing}. Run: python3 -m pip install blake3 cryptography mnemonic zstandard")
 
 KIND, SIZE, MODE, MODIFIED, INLINE, CHUNKS, LIST, OWNER, SPARSE, SNAPSHOT = 1, 2, 3, 4, 5, 6, 7, 8, 14, 16  # tags
-FILE, FOLDER, LINK = b"\1", b"\2", b"\3"  # kinds of entries
+FILE, FOLDER, LINK, HALF_SENT = b"\1", b"\2", b"\3", b"\x09"  # kinds of entries
 MAY_WRITE, MAY_SWEEP = 2, 4
 SHARD_RECORD, HEAD_RECORD, TABLE_RECORD = 1, 2, 3
 RECORD = struct.Struct("<8sHBB4xIII24xQ8sQ8x32s16s32s32s")  # the header of a record in a node's log
@@ -726,7 +726,8 @@ class Vault:
         say(f"snapshot {snapshot}")
         if name == "latest" and len(found) > 1:
             say(f"this is one of {len(found)} backups. Others may have other folders: see the command 'snapshots'")
-        return self.walk(snapshot.files, "the list of files")
+        entries = self.walk(snapshot.files, "the list of files")
+        return ((key, entry) for key, entry in entries if entry.kind != HALF_SENT)
 
 
 # ---- the last complete state -----------------------------------------------------------------------------------------

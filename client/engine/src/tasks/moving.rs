@@ -50,7 +50,9 @@ pub struct Move<'a> {
 /// The copy of a snapshot. Ids depend on the vault's keys.
 fn copy_of<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a Snapshot> {
     let about = |it: &Snapshot| {
-        (Snapshot { files: None, ..it.clone().clipped() }, it.files.as_ref().map(|it| (it.count, it.size)))
+        // An incomplete snapshot's count includes its half-sent files, which are not copied.
+        let count = it.files.as_ref().filter(|_| it.complete).map(|root| root.count);
+        (Snapshot { files: None, ..it.clone().clipped() }, count, it.size())
     };
     among
         .iter()

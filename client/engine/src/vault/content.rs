@@ -77,7 +77,7 @@ impl StoredObject for List {
 }
 
 /// Gathers a file's chunks, in order, into the content of an entry.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct ContentBuilder {
     /// Index 0: chunks; index d: lists of depth d.
     levels: Vec<Vec<ChunkRef>>,

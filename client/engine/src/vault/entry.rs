@@ -49,6 +49,9 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// The chunks that an incomplete backup has sent of a large file. Readers never show such an entry.
+    pub(crate) const HALF_SENT: Self = Self::Other(9);
+
     fn code(self) -> u8 {
         match self {
             Kind::File => 1,

@@ -1,6 +1,7 @@
 //! One pass of a backup over its source. It decides which files to read and builds their entries.
 
 mod gaps;
+mod half_sent;
 mod in_use;
 mod room;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::gaps::{Lacking, is_scratch};
+use self::half_sent::HalfSentFiles;
 use self::room::Room;
 use super::links::Links;
 use super::parent::{ParentScan, Unread, place_of};
@@ -123,6 +125,7 @@ pub(super) struct Pass<'a> {
     pub(super) stats: BackupStats,
     /// Has the place in a large file.
     pub(super) journal: Journal,
+    half_sent: HalfSentFiles,
 }
 
 /// The snapshot under construction.
@@ -140,6 +143,7 @@ impl<'a> Pass<'a> {
         let job = Vec::from_iter([&b"backup"[..]].into_iter().chain(backup.source.paths.iter().map(|path| &path[..])));
         let mut pass = Self {
             journal: backup.session.journal(&job),
+            half_sent: HalfSentFiles::default(),
             backup,
             reporter,
             related: Related::default(),
@@ -315,6 +319,7 @@ impl<'a> Pass<'a> {
     async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
         let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
+        self.half_sent = HalfSentFiles::of(reader).await?;
         self.room = Room::of(self.backup.session).await;
         let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
         for found in &mut walk {
@@ -574,6 +579,7 @@ impl<'a> Pass<'a> {
     ) -> Result<(), SessionError> {
         self.count(was_there, false, content.size());
         Progress::add(&self.backup.progress.files, 1);
+        self.half_sent.remove(writer, &mut work.draft, &key).await?;
         writer.draw_file(&mut work.draft, key, entry, content).await
     }
 
@@ -585,10 +591,10 @@ impl<'a> Pass<'a> {
         (found, old): (&Found, Option<&Entry>),
         source: Preparing<Stoppable<Bounded>>,
     ) -> Result<Option<Taken>, SessionError> {
-        let name = name_in(&self.journal, &found.key, &found.metadata);
-        match self.upload(writer, work, (source, name), old).await {
-            // The next backup finds the chunks of a partial file already sent.
-            Ok(content) if self.stopped() && content.size() != found.metadata.len() => {}
+        match self.upload(writer, work, found, source, old).await {
+            Ok(content) if self.stopped() && content.size() != found.metadata.len() => {
+                self.half_sent.keep(writer, &mut work.draft, found, content).await?;
+            }
             Ok(content) => return Ok(Some(content)),
             Err(SessionError::OverQuota(_)) => {
                 self.room = Room::used_up(self.backup.session);
@@ -614,9 +620,11 @@ impl<'a> Pass<'a> {
         &mut self,
         writer: &mut Writer,
         work: &mut Work,
-        (source, name): (Preparing<Stoppable<Bounded>>, i64),
+        found: &Found,
+        source: Preparing<Stoppable<Bounded>>,
         old: Option<&Entry>,
     ) -> Result<Taken, SessionError> {
+        let name = name_in(&self.journal, &found.key, &found.metadata);
         let progress = &*self.backup.progress;
         let mut file = writer.begin_file(source, old, progress).await?;
         if !self.backup.options.reread {
@@ -628,6 +636,8 @@ impl<'a> Pass<'a> {
             if let Some(taken) = writer.go_on(&mut file, progress).await? {
                 return Ok(taken);
             }
+            let start = file.so_far();
+            self.half_sent.keep(writer, &mut work.draft, found, start).await?;
             self.checkpoint(writer, work).await?;
             file.chunks.save(&self.journal, name);
         }
@@ -662,6 +672,7 @@ impl<'a> Pass<'a> {
     ) -> Result<ListedSnapshot, SessionError> {
         if complete {
             self.add_unrecovered();
+            self.half_sent.clear(writer, &mut work.draft).await?;
         }
         let header = Snapshot {
             complete,

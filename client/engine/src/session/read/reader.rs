@@ -1,4 +1,4 @@
-//! Read-only lookups, listings and diffs of one state of a vault.
+//! Read-only lookups, listings and diffs of one state of a vault. None shows the start of a half-sent file.
 
 pub(in crate::session) mod finding;
 
@@ -12,7 +12,7 @@ pub use self::finding::{Found, Salvage};
 use super::Shared;
 use super::fetch::Source;
 use crate::session::{Session, SessionError, State};
-use crate::vault::entry::Entry;
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
@@ -86,7 +86,12 @@ impl Reader {
         key: &[u8],
         detail: Detail,
     ) -> Result<Option<(Bytes, Entry)>, Box<Absent>> {
-        loaded.seek(self.shared.fetcher.node_cache(), root, key, detail)
+        let cache = self.shared.fetcher.node_cache();
+        let mut found = loaded.seek(cache, root, key, detail)?;
+        while let Some((hidden, _)) = found.take_if(|(_, entry)| is_hidden(entry)) {
+            found = loaded.seek(cache, root, &[&hidden[..], b"\0"].concat(), detail)?;
+        }
+        Ok(found)
     }
 
     /// Loads a node that [`Reader::seek`] has asked for.
@@ -98,12 +103,12 @@ impl Reader {
     /// in `/`, and the root's is empty. An implicit directory gets a default entry.
     pub async fn lookup(&self, path: impl AsRef<[u8]>) -> Result<Option<(Bytes, Entry)>, SessionError> {
         let found = tree::lookup(self, &self.shared.keys, &self.root, path).await?;
-        Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))))
+        Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))).filter(|(_, entry)| !is_hidden(entry)))
     }
 
     /// The entry at exactly this key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
-        Ok(tree::get(self, &self.shared.keys, &self.root, key).await?)
+        Ok(tree::get(self, &self.shared.keys, &self.root, key).await?.filter(|entry| !is_hidden(entry)))
     }
 
     /// Lists a directory's children in order. Leading and trailing slashes are optional; the root's path is empty.
@@ -138,6 +143,10 @@ impl Reader {
     }
 }
 
+fn is_hidden(entry: &Entry) -> bool {
+    entry.kind == Kind::HALF_SENT
+}
+
 fn joined(left: &Arc<HashMap<Digest, Bytes>>, right: &Arc<HashMap<Digest, Bytes>>) -> Arc<HashMap<Digest, Bytes>> {
     if right.is_empty() {
         return left.clone();
@@ -165,7 +174,12 @@ impl Listing<'_> {
 
     /// The next child; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<Listed>, SessionError> {
-        Ok(self.listing.next(self.reader).await?)
+        loop {
+            match self.listing.next(self.reader).await? {
+                Some(Listed { entry: Some(entry), .. }) if is_hidden(&entry) => {}
+                next => return Ok(next),
+            }
+        }
     }
 }
 
@@ -183,7 +197,12 @@ impl Scan<'_> {
 
     /// The next entry; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, SessionError> {
-        Ok(self.scan.next(self.reader).await?)
+        loop {
+            match self.scan.next(self.reader).await? {
+                Some((_, entry)) if is_hidden(&entry) => {}
+                next => return Ok(next),
+            }
+        }
     }
 
     /// After an error, skips the unreadable part and returns its size; `None` if there is nothing to skip.
@@ -206,6 +225,13 @@ impl Differences<'_> {
 
     /// The next difference; `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
-        Ok(self.diff.next(&self.both).await?)
+        while let Some(mut difference) = self.diff.next(&self.both).await? {
+            difference.left.take_if(|entry| is_hidden(entry));
+            difference.right.take_if(|entry| is_hidden(entry));
+            if difference.left.is_some() || difference.right.is_some() {
+                return Ok(Some(difference));
+            }
+        }
+        Ok(None)
     }
 }

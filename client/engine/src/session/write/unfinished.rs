@@ -21,6 +21,13 @@ pub(crate) struct Unfinished<R> {
     pub(crate) chunks: Chunks,
 }
 
+impl<R> Unfinished<R> {
+    /// The file as far as it is packed.
+    pub(crate) fn so_far(&self) -> Taken {
+        Taken::Chunks(self.chunks.content.clone())
+    }
+}
+
 /// A file whose chunks are packed.
 pub(crate) enum Taken {
     /// This entry has its size and content.

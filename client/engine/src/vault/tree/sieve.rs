@@ -8,7 +8,7 @@ use potluck_proto::id::ChunkId;
 
 use super::node::{Items, Node, Subtree};
 use super::{Root, Skipped};
-use crate::vault::entry::Entry;
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::{NodeStore, VaultError, unreadable};
 
@@ -66,7 +66,9 @@ impl Sieve {
                 Ok(if is_wanted { Node::verified(&bytes, keys, node)?.items } else { Items::Entries(Vec::new()) })
             });
             match items {
-                Ok(Items::Entries(all)) => found.extend(all.into_iter().rev().filter(|(key, _)| fits(key)).map(Ok)),
+                Ok(Items::Entries(all)) => found.extend(
+                    all.into_iter().rev().filter(|(key, entry)| fits(key) && entry.kind != Kind::HALF_SENT).map(Ok),
+                ),
                 Ok(Items::Children(mut all)) => {
                     all.truncate(all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix)) + 1);
                     all.into_iter().rev().take_while(|(last, _)| *last >= prefix).for_each(|(_, it)| self.push(it));

@@ -1,0 +1,97 @@
+//! Keeps the start of a large file alive until a later run has sent the rest.
+//!
+//! A prune keeps only what a tree points to. So an incomplete snapshot gets an entry with the chunks so far, which the
+//! prunes of all versions follow and move. The next run finds those chunks through its index. The entry never has the
+//! file's name, and no complete snapshot has one. Layout: FORMAT.md, "Half-sent files".
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use potluck_proto::id::Digest;
+
+use crate::archive::walk::Found;
+use crate::os::FileMetadata;
+use crate::session::{Draft, Reader, SessionError, Taken, Writer};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::tree::Scan;
+
+const KEY_PREFIX: &str = ".potluck-half-sent-";
+
+/// A start of up to so many bytes gets no entry. A stopped backup may have read as much of each file that is waiting.
+const READ_AHEAD: u64 = 8 << 20;
+
+/// The entries for half-sent files that a draft has, by their keys.
+#[derive(Default)]
+pub(super) struct HalfSentFiles(BTreeMap<Bytes, Entry>);
+
+fn key_for(file: &[u8]) -> Bytes {
+    format!("{KEY_PREFIX}{}", Digest::of(file)).into()
+}
+
+fn bytes_in(entry: &Entry) -> u64 {
+    match &entry.content {
+        Content::Inline(_) => 0,
+        Content::Chunks(chunks) => chunks.iter().map(|chunk| chunk.size).sum(),
+        Content::List { list, .. } => list.size,
+    }
+}
+
+impl HalfSentFiles {
+    /// Those that a draft takes over from its parent.
+    pub(super) async fn of(parent: &Reader) -> Result<Self, SessionError> {
+        let mut scan = Scan::new(parent.keys(), &parent.root, KEY_PREFIX.into());
+        let mut entries = BTreeMap::new();
+        while let Some((key, entry)) = scan.next(parent).await? {
+            if entry.kind == Kind::HALF_SENT {
+                entries.insert(key, entry);
+            }
+        }
+        Ok(Self(entries))
+    }
+
+    /// Makes the draft point to the `start` of a file.
+    pub(super) async fn keep(
+        &mut self,
+        writer: &mut Writer,
+        draft: &mut Draft,
+        file: &Found,
+        start: Taken,
+    ) -> Result<(), SessionError> {
+        let key = key_for(&file.key);
+        let mtime_ns = file.metadata.mtime_ns();
+        // A run that reads the same file again may stop before it is as far as the last run was.
+        let earlier = self.0.get(&key).filter(|earlier| earlier.mtime_ns == mtime_ns);
+        if start.size() <= earlier.map_or(READ_AHEAD, bytes_in) {
+            return Ok(());
+        }
+        let mut entry = Entry { mtime_ns, ..Entry::inline(Kind::HALF_SENT, Bytes::new()) };
+        writer.fill_in(&mut entry, start).await?;
+        // These bytes cannot be restored, so they do not count in the snapshot's size.
+        entry.size = 0;
+        self.0.insert(key.clone(), entry.clone());
+        writer.draw(draft, key, Some(entry)).await
+    }
+
+    /// Removes the entry of a file that is whole now, if it has one.
+    pub(super) async fn remove(
+        &mut self,
+        writer: &mut Writer,
+        draft: &mut Draft,
+        file: &[u8],
+    ) -> Result<(), SessionError> {
+        if !self.0.is_empty()
+            && let Some((key, _)) = self.0.remove_entry(&key_for(file))
+        {
+            writer.draw(draft, key, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes all entries, before the snapshot is completed.
+    pub(super) async fn clear(&mut self, writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
+        while let Some((key, _)) = self.0.pop_first() {
+            writer.draw(draft, key, None).await?;
+        }
+        Ok(())
+    }
+}
