@@ -182,6 +182,8 @@ enum Command {
 const USUAL_LOG: &str =
     "potluck::agent=warn,potluck::page=warn,potluck_gateway=warn,potluck_engine::session::write::objects=warn";
 
+const ONLY_FOR_READERS: &str = "--from is for commands that read files, such as restore, mount, ls and check";
+
 /// Threads for a client command's disk and CPU work. Neither needs more at once.
 const BLOCKING_THREADS: usize = 4;
 
@@ -402,8 +404,7 @@ impl Arguments {
 
 async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     let options = command.options_over(&root);
-    let refusal = "--from is for commands that read files, such as restore, mount, ls and check";
-    anyhow::ensure!(options.sources.is_empty() || command.reads_folders(), failure::Usage(refusal.into()));
+    anyhow::ensure!(options.sources.is_empty() || command.reads_folders(), failure::Usage(ONLY_FOR_READERS.into()));
     let context = || Context::new(options.clone(), screen);
     let brief = || context().map(Context::brief);
     let remains = command.after_interrupt();

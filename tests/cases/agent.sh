@@ -93,6 +93,34 @@ case_a_pause_stops_a_running_backup_which_then_goes_on() {
     eventually has 1
 }
 
+profile() { printf '%s\n' "$@" >keys/default/nightly.toml; }
+is_stuck() { same "$(grep -oP '"step":"\K\w+' keys/default/agent.journal | xargs)" "$1"; }
+
+case_it_reads_a_profile_as_run_does_and_no_step_fails_in_silence() {
+    founds --lock --no-backup
+    potluck agent stop
+    echo "$here/Photos" >list
+    listed=('[backup]' 'paths = []' "Files_From = '$here/list'")
+    profile 'after = "./absent"' "${listed[@]}" '[forget]'
+    potluck agent work
+    has 1
+    is_stuck 'forget after'
+    ends 2 potluck join --yes --no-backup
+    says 'end it with --no-folders'
+    profile 'after = "false"' "${listed[@]}" '[forget]' 'keep-last = 5'
+    potluck run keys/default/nightly.toml
+    is_stuck ''
+    profile "${listed[@]}" 'dry-run = true'
+    potluck agent work
+    [[ $(last_run) == *'"failed"'* ]]
+    echo 'correct horse' >phrase
+    rm keys/default/run-*.toml
+    potluck vault passphrase --new-passphrase-file phrase
+    profile "passphrase-file = '$here/phrase'" "${listed[@]}"
+    potluck agent work
+    is_stuck housekeeping
+}
+
 case_a_failure_is_told_once_in_every_way_and_nothing_is_deleted() {
     listen
     founds --lock

@@ -36,8 +36,7 @@ const NODE_ACTORS: [&str; 14] = [
 
 /// The folders whose modules import each other in a circle, if each counts with all that is below it. This list only
 /// shrinks.
-const TANGLED: [&str; 4] =
-    ["client/engine/src/session", "client/engine/src/vault", "client/src", "proto/src/transport"];
+const TANGLED: [&str; 3] = ["client/engine/src/session", "client/engine/src/vault", "proto/src/transport"];
 
 /// The methods of a session or a writer that only a task may call, since it has their guards.
 const GUARDED_CALLS: [&str; 13] = [

@@ -1,21 +1,34 @@
 //! The nightly run: what it is to do, when it is due, and what it has done.
 //!
-//! Layout of the files: FORMAT.md, "The agent".
+//! `schedule` says when a run begins, `profile` what it is to do, and `plan` which steps are due. The front end carries
+//! those out, and `report` writes the outcomes down. Layout of the files: FORMAT.md, "The agent".
 
 mod cause;
 mod files;
 mod journal;
+mod metrics;
+mod plan;
+mod profile;
+mod record;
+mod report;
 mod schedule;
 mod settings;
+mod spreading;
+mod step;
 
 pub use self::cause::Cause;
 pub use self::files::{AgentError, AgentFile};
 pub use self::journal::{Journal, Outcome, Run, StuckStep};
+pub use self::metrics::add_gaps;
+pub use self::plan::{Skip, StepFacts};
+pub use self::profile::{Profile, ProfileError, Section, speed_limit};
+pub use self::record::{Failure, News, Record};
+pub use self::report::RunReport;
 pub use self::schedule::{Circumstances, Hold, Next};
 pub use self::settings::{Hours, Settings, masked};
-use crate::session::home::DEFAULT_VAULT;
+pub use self::spreading::{awaits_friends, nightly_vault, to_spread};
+pub use self::step::{Done, Ending, StepId, StepKind};
 use crate::session::{SessionError, VaultFolder};
-pub use crate::tasks::routine::{Record, StepKind};
 
 pub(crate) const MINUTE_MS: u64 = 60_000;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -23,6 +36,12 @@ pub(crate) const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The folder of the strongest key that needs no passphrase: the vault's own, or else its nightly device's.
 pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
-    let nightly = vault.nightly_home().vault(DEFAULT_VAULT)?;
-    Ok(if vault.needs_passphrase()? == Some(true) && nightly.is_set_up() { nightly } else { vault.clone() })
+    let needs_passphrase = vault.needs_passphrase()? == Some(true);
+    Ok(vault.nightly_device().filter(|_| needs_passphrase).unwrap_or_else(|| vault.clone()))
+}
+
+/// Whether the vault has no such key.
+#[must_use]
+pub fn lacks_key(vault: &VaultFolder) -> bool {
+    matches!(unattended(vault).and_then(|key| key.needs_passphrase()), Ok(Some(true)))
 }

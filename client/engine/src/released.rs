@@ -10,6 +10,16 @@ pub(crate) mod session {
     pub use crate::session::write::writer;
 }
 
+pub(crate) mod tasks {
+    /// The rules of a nightly routine: which step may follow which, and what counts as success.
+    pub mod routine {
+        pub use crate::nightly::{
+            AgentError as RecordError, Done, Ending, Failure, News, Record, RunReport as Routine, Skip as Halt, StepId,
+            StepKind, awaits_friends, nightly_vault, to_spread,
+        };
+    }
+}
+
 pub(crate) mod tree {
     pub use crate::vault::tree::NodeCache as Opened;
 }

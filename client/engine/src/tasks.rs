@@ -24,7 +24,6 @@ pub mod recode;
 pub mod retag;
 pub mod retention;
 pub mod rollback;
-pub mod routine;
 pub mod selection;
 pub mod status;
 pub mod tags;
@@ -33,3 +32,4 @@ pub mod undelete;
 
 pub use self::error::TaskError;
 pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};
+pub use crate::released::tasks::*;

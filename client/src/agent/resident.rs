@@ -18,7 +18,6 @@ use crate::machine::agent_report::{Activity, Report};
 use crate::machine::{line, now_ms, power};
 use crate::page::Page;
 use crate::session::{Home, VaultFolder};
-use crate::tasks::routine;
 
 /// The time between two ticks, while idle and while a worker runs or the page is open.
 const TICK: Duration = Duration::from_secs(2);
@@ -212,7 +211,7 @@ impl Keeper {
         let mut awaits_friends = false;
         if now_ms.abs_diff(self.friends_ms) >= FRIENDS_MS {
             (self.friends_ms, awaits_friends) =
-                (now_ms, told.spreadable_ms.is_none() && routine::awaits_friends(&self.vault));
+                (now_ms, told.spreadable_ms.is_none() && potluck_engine::nightly::awaits_friends(&self.vault));
         }
         match &mut self.look {
             Some(look) if look.stalled() > LOOK_DEADLINE => look.stop(HASTE),

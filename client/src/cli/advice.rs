@@ -1,5 +1,7 @@
 //! What to type after an error. The library states the fact, and these words follow it.
 
+use potluck_engine::nightly::ProfileError;
+
 use crate::machine::{MachineError, Obstacle};
 use crate::session::Absent;
 use crate::tasks::TaskError;
@@ -83,7 +85,7 @@ fn after_machine(error: &MachineError) -> String {
             ": run this without sudo, as it calls sudo itself where it must. For a vault of root's, use 'sudo su -' \
              first. Nothing was changed"
         }
-        MachineError::BadProfile(..) => ". Correct that file or remove it",
+        MachineError::Profile(ProfileError::Invalid(..)) => ". Correct that file or remove it",
         MachineError::NodeOfOtherCluster => ": run 'potluck leave' first. Nothing was changed",
         MachineError::VaultOfOtherCluster(_) => ": name a new one with --vault. Nothing was changed",
         MachineError::Joined => ": 'potluck join' changes its settings",

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use potluck_engine::copy::CopyError;
+use potluck_engine::nightly::ProfileError;
 use potluck_gateway::SetupError;
 
 use super::advice;
@@ -84,6 +85,7 @@ impl Failure {
             }
             if cause.is::<Usage>()
                 || cause.is::<PatternError>()
+                || matches!(cause.downcast_ref(), Some(ProfileError::Invalid(..)))
                 || matches!(cause.downcast_ref(), Some(SetupError::Usage(_)))
             {
                 return Self { code: ExitCode::Usage, silent: false };

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::nightly::{ProfileError, Section, speed_limit};
 use potluck_proto::human::ByteSize;
-use potluck_proto::transport::SPEED_MIN;
 
 use crate::cluster::address::NodeAddress;
 use crate::session::home::{HOME_VARIABLE, expanded};
@@ -38,10 +38,10 @@ pub(crate) struct Options {
     #[arg(long = "from", value_name = "DIR")]
     pub(crate) sources: Vec<PathBuf>,
     /// Limit the upload speed, in bytes per second, e.g. 2MB or 16Mbit/s
-    #[arg(long, value_name = "SIZE", value_parser = speed)]
+    #[arg(long, value_name = "SIZE", value_parser = speed_limit)]
     pub(crate) limit_upload: Option<ByteSize>,
     /// Limit the download speed, in bytes per second
-    #[arg(long, value_name = "SIZE", value_parser = speed)]
+    #[arg(long, value_name = "SIZE", value_parser = speed_limit)]
     pub(crate) limit_download: Option<ByteSize>,
     /// Print one JSON object per line
     #[arg(long)]
@@ -65,16 +65,24 @@ pub(super) struct Which {
     pub(super) certain: bool,
 }
 
-/// Bytes a second.
-fn speed(text: &str) -> Result<ByteSize, String> {
-    let size = ByteSize::speed(text).map_err(|error| error.to_string())?;
-    if size.0 < SPEED_MIN {
-        return Err(format!("with less than {} a second no node can be reached in time", ByteSize(SPEED_MIN)));
-    }
-    Ok(size)
-}
-
 impl Options {
+    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        section.refuse_together("passphrase-file", &["passphrase-command"])?;
+        Ok(Self {
+            vault: section.one("vault", str::parse)?,
+            home: section.one("home", Section::path)?,
+            node: section.one("node", str::parse)?,
+            passphrase_file: section.one("passphrase-file", Section::path)?,
+            passphrase_command: section.one("passphrase-command", str::parse)?,
+            words: section.one("words", Section::path)?,
+            sources: section.all("from", Section::path)?,
+            limit_upload: section.one("limit-upload", speed_limit)?,
+            limit_download: section.one("limit-download", speed_limit)?,
+            json: section.switch("json")?,
+            quiet: section.switch("quiet")?,
+        })
+    }
+
     /// The options that a scheduled command needs to open the same vault, including those from the environment.
     pub(super) fn lasting(&self) -> std::io::Result<Vec<(&'static str, String)>> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());

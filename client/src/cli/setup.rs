@@ -29,7 +29,7 @@ use super::failure::{NoPassphrase, Usage};
 use super::machine::host;
 use super::open;
 use super::options::Options;
-use super::profile::{Run, run_profile};
+use super::profile::run_by_hand;
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
 use super::terminal::{passphrase, prompt};
@@ -183,7 +183,7 @@ async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> an
     let mut code = ExitCode::Success;
     if let Some(profile) = joined.profile.clone().filter(|_| waits && !recovers) {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
-        code = Box::pin(run_profile(Run::of(profile), &Options::default(), screen)).await?;
+        code = Box::pin(run_by_hand(&profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
     }
     sum_up(screen, arrived)?;
     crate::os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));

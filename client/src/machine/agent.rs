@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use potluck_engine::agent::{AgentFile, Journal, Settings, Told};
+use potluck_engine::nightly::{Profile, unattended};
 use potluck_proto::os::Termination;
 
 use super::error::{MachineError, step};
@@ -12,7 +13,6 @@ use super::job;
 use super::os::Login;
 use super::waiting::{FOR_AGENT, patiently};
 use crate::machine::agent_folder::{AgentFolder, LOG, Running};
-use crate::page::selection;
 use crate::session::{Home, VaultFolder};
 
 /// The agent of one folder of vaults.
@@ -56,7 +56,9 @@ pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Re
     const FAILED: &str = "the agent still backs up into the old vault";
     let Some(mut settings) = Settings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else { return Ok(()) };
     if !new.nightly_profile().exists() {
-        selection::copy(old, new).map_err(step(FAILED))?;
+        let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
+        profile.path = new.nightly_profile();
+        profile.point_at(&unattended(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
         entrust(new, &settings, now_ms)?;
     }
     settings.enabled = false;

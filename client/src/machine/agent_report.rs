@@ -2,6 +2,7 @@
 
 use jiff::tz::TimeZone;
 use potluck_engine::agent::{AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
+use potluck_engine::nightly::add_gaps;
 use potluck_engine::recovery::Recovery;
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use super::agent_folder::AgentFolder;
 use crate::human;
 use crate::session::{Choices, VaultFolder};
-use crate::vault::gaps::Gaps;
 
 /// The part that only the running agent knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -168,12 +168,4 @@ impl Report {
         gauges.one("undelivered_notices", "Notices that wait for their channel", told.outbox.len() as u64);
         gauges.into_text()
     }
-}
-
-/// Adds the series of the open gaps.
-pub(crate) fn add_gaps(gauges: &mut Gauges, gaps: &Gaps) {
-    let totals = gaps.totals();
-    let each = || totals.iter().map(|(kind, total)| (label("kind", kind.name()), *total));
-    gauges.add("gap_paths", "Paths in the open gaps of the last backup", each().map(|(kind, it)| (kind, it.0)));
-    gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, it)| (kind, it.1)));
 }

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use anyhow::Context;
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
 use serde_json::{Value, json};
 
+use super::error::{MachineError, step};
 use crate::human;
 use crate::session::home::expanded;
 use crate::session::{Copies, KeptCopy, VaultFolder};
@@ -27,21 +27,25 @@ pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
 }
 
 /// Opens or begins a copy, and looks after it from now on. Where one was chosen before, an empty folder is no disk.
-pub(crate) fn choose((vault, id): (&VaultFolder, VaultId), path: &Path, now_ms: u64) -> anyhow::Result<CopyFolder> {
+pub(crate) fn choose(
+    (vault, id): (&VaultFolder, VaultId),
+    path: &Path,
+    now_ms: u64,
+) -> Result<CopyFolder, MachineError> {
     let name = human::path(path);
-    anyhow::ensure!(path.to_str().is_some(), "the name {name} is not UTF-8");
+    path.to_str().ok_or_else(|| std::io::Error::other(format!("the name {name} is not UTF-8")))?;
     let copy = match CopyFolder::of(path, id) {
         Err(why @ CopyError::Absent(_)) if Copies::of(vault).all.contains_key(path) => {
             let text = format!("{why} To begin a new copy there, first run 'potluck copy --forget {name}'");
-            return Err(anyhow::Error::from(why).context(text));
+            return Err(step(text)(why));
         }
         Err(CopyError::Absent(_)) if !path.parent().is_some_and(Path::is_dir) => {
             let text = format!("the folder above {name} is not there: is its disk plugged in?");
             return Err(std::io::Error::new(std::io::ErrorKind::NotFound, text).into());
         }
-        _ => CopyFolder::begin(path, id)?,
+        _ => CopyFolder::begin(path, id).map_err(|why| step(why.to_string())(why))?,
     };
-    Copies::choose(vault, path, now_ms).context("the copy cannot be noted")?;
+    Copies::choose(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
     Ok(copy)
 }
 

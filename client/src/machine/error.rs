@@ -6,6 +6,8 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::nightly::ProfileError;
+
 use crate::session::{HomeError, SessionError};
 use crate::{ExitCode, human};
 
@@ -56,8 +58,8 @@ pub(crate) enum MachineError {
     NoSudo(io::Error),
     #[error("under sudo, the vault would belong to root")]
     UnderSudo,
-    #[error("{}: {}", human::path(.0), .1)]
-    BadProfile(PathBuf, String),
+    #[error("{0}")]
+    Profile(#[from] ProfileError),
     #[error("this machine is in another cluster")]
     NodeOfOtherCluster,
     #[error("vault {0} is in another cluster")]
@@ -117,7 +119,7 @@ impl MachineError {
     /// How a command ends that fails for this reason. `None` means that the error's source decides.
     pub(crate) fn exit(&self) -> Option<ExitCode> {
         Some(match self {
-            Self::Session(_) | Self::Io(_) | Self::Step(..) => return None,
+            Self::Session(_) | Self::Io(_) | Self::Step(..) | Self::Profile(_) => return None,
             Self::Garbled(_) => ExitCode::Keys,
             Self::Unreached(_) => ExitCode::Unavailable,
             Self::UnderSudo
@@ -127,7 +129,6 @@ impl MachineError {
             | Self::WhichComputer(_)
             | Self::FounderGivesNothing
             | Self::HasTimer
-            | Self::BadProfile(..)
             | Self::NodeOfOtherCluster
             | Self::VaultOfOtherCluster(_)
             | Self::Joined

@@ -3,35 +3,23 @@
 //! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete. A
 //! locked machine without a passphrase needs no such device: its own key serves.
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use potluck_engine::agent::Settings;
-use potluck_proto::durable;
+use potluck_engine::nightly::{News, Profile, Record, Settings};
 use potluck_proto::human::ByteSize;
-use potluck_proto::text::toml::set;
-use potluck_proto::text::{Text, complaint};
-use serde::Deserialize;
-use toml::{Table, Value};
+use toml::Table;
 
-use super::error::{MachineError, at, step, unwritten};
+use super::error::{MachineError, at, step};
 use super::host::{Host, Notice};
 use super::job::{self, Job};
 use super::retiring::Retiring;
 use super::service;
 use crate::dates::time_of_day;
-use crate::session::home::{DEFAULT_VAULT, expanded};
+use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Session, SessionError, Speed, VaultFolder};
-use crate::tasks::routine::{News, Record};
 use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
-
-/// Longest profile that is read, in bytes.
-const PROFILE_LIMIT: u64 = 2 << 20;
-
-const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, and keeps what else you write here: each key \
-under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work only on a locked machine.\n";
 
 pub(super) struct Nightly {
     profile: PathBuf,
@@ -43,37 +31,6 @@ pub(super) struct Nightly {
     vault: VaultFolder,
     /// Its former devices that are not revoked yet.
     pub(super) retiring: Retiring,
-}
-
-/// The part of the profile that `join` looks after.
-#[derive(Deserialize)]
-struct Written {
-    backup: Lists,
-}
-
-#[derive(Deserialize)]
-struct Lists {
-    paths: Vec<String>,
-    #[serde(rename = "exclude-path", alias = "exclude_path")]
-    exclude: Option<Vec<String>>,
-}
-
-/// The path without links. Its last parts need not exist yet.
-fn real(path: &Path) -> Option<PathBuf> {
-    let path = std::path::absolute(path).ok()?;
-    path.canonicalize().ok().or_else(|| Some(real(path.parent()?)?.join(path.file_name()?)))
-}
-
-/// The `paths` that lie inside one of the `folders` and in no other of them, spelled as a backup meets them.
-fn outermost(paths: &[PathBuf], folders: &[PathBuf]) -> BTreeSet<PathBuf> {
-    let real: Vec<PathBuf> = paths.iter().filter_map(|path| real(path)).collect();
-    let within = |path: &PathBuf, folder: &PathBuf| {
-        let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
-        (below != Path::new("")).then(|| folder.join(below))
-    };
-    let all: BTreeSet<PathBuf> =
-        real.iter().flat_map(|path| folders.iter().filter_map(|folder| within(path, folder))).collect();
-    all.iter().filter(|path| !all.iter().any(|other| other != *path && path.starts_with(other))).cloned().collect()
 }
 
 fn systemctl(words: &[&str]) -> Result<(), MachineError> {
@@ -112,26 +69,17 @@ impl Nightly {
     }
 
     /// Writes a profile with these keys and folders, in place of one that has never run.
-    pub(super) fn begin_with(&self, mut keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
-        keys.insert("home".into(), self.home.to_string_lossy().into_owned().into());
-        keys.insert("vault".into(), DEFAULT_VAULT.into());
-        if let Value::Table(backup) = keys.entry("backup").or_insert(Table::new().into()) {
-            let paths = folders.iter().map(|path| path.to_string_lossy().into_owned().into());
-            backup.insert("paths".into(), Value::Array(paths.collect()));
-            backup.entry("exclude-caches").or_insert(true.into());
-        }
-        durable::replace(&self.profile, format!("{PREFACE}{keys}").as_bytes()).map_err(unwritten(&self.profile))
+    pub(super) fn begin_with(&self, keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
+        let mut profile = Profile::new(&self.vault, keys)?;
+        profile.set_paths("paths", folders)?;
+        Ok(profile.save()?)
     }
 
     /// Lets the profile name the device in this folder.
     fn point_at(&self, device: &VaultFolder) -> Result<(), MachineError> {
-        let Some((mut text, _)) = self.read()? else { return Ok(()) };
-        let mut home = std::path::absolute(device.path())?;
-        home.pop();
-        for (key, value) in [("home", &*home.to_string_lossy()), ("vault", device.name())] {
-            text = set(&text, None, key, &Value::from(value).to_string()).map_err(at(&self.profile))?;
-        }
-        durable::replace(&self.profile, text.as_bytes()).map_err(unwritten(&self.profile))
+        let Some(mut profile) = self.read()? else { return Ok(()) };
+        profile.point_at(device)?;
+        Ok(profile.save()?)
     }
 
     /// Lets the machine's own key make the backup, and notes that a nightly device is to be revoked.
@@ -153,27 +101,13 @@ impl Nightly {
         }
     }
 
-    /// The profile's text and lists; `None` if there is none.
-    fn read(&self) -> Result<Option<(String, Lists)>, MachineError> {
-        let path = self.profile();
-        if !path.exists() {
-            return Ok(None);
-        }
-        let text = Text::read(fs::File::open(&path)?, PROFILE_LIMIT).map_err(at(&path))?;
-        let text = text.as_str().map_err(at(&path))?;
-        match toml::from_str(text) {
-            Ok(Written { backup }) => Ok(Some((text.into(), backup))),
-            Err(error) => {
-                let why = complaint(text, error.span().map(|span| span.start), error.message());
-                Err(MachineError::BadProfile(path, why))
-            }
-        }
+    fn read(&self) -> Result<Option<Profile>, MachineError> {
+        Ok(self.profile.exists().then(|| Profile::load(&self.profile)).transpose()?)
     }
 
     /// The folders that are kept now; `None` if that was never asked.
     pub(super) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
-        let paths = self.read()?.map(|(_, lists)| lists.paths);
-        Ok(paths.map(|paths| paths.into_iter().map(|path| expanded(path.into())).collect()))
+        Ok(self.read()?.map(|profile| profile.paths("paths")).transpose()?)
     }
 
     /// Sets the nightly device up, with the `owner`'s leave.
@@ -196,38 +130,6 @@ impl Nightly {
             .map_err(step("the nightly backup is not set up yet"))
     }
 
-    /// The profile's text with these folders. The cache and the `secrets` inside them are left out, because this
-    /// device reads its snapshots without a passphrase.
-    fn text(&self, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<String, MachineError> {
-        let shown = |path: &Path| path.to_string_lossy().into_owned();
-        let own: Vec<PathBuf> = [&crate::os::caches(), secrets].concat();
-        let is_unwanted = |own: &&PathBuf| secrets.contains(own) || !folders.iter().any(|kept| kept.starts_with(own));
-        let unwanted = Vec::from_iter(own.iter().filter(is_unwanted).cloned());
-        let mut exclude: Vec<String> = outermost(&unwanted, folders).iter().map(|path| shown(path)).collect();
-        let paths = Value::from(folders.iter().map(|path| shown(path)).collect::<Vec<_>>());
-        let Some((mut text, lists)) = self.read()? else {
-            let (home, exclude) = (Value::from(shown(&self.home)), Value::from(exclude));
-            return Ok(format!(
-                "{PREFACE}home = {home}\nvault = \"{DEFAULT_VAULT}\"\n\n[backup]\npaths = {paths}\nexclude-path = {exclude}\nexclude-caches = true\n"
-            ));
-        };
-        let old = lists.exclude.unwrap_or_default();
-        exclude.extend(
-            old.iter()
-                .filter(|old| !own.iter().any(|own| shown(own) == **old) && !exclude.contains(old))
-                .cloned()
-                .collect::<Vec<_>>(),
-        );
-        if !lists.paths.iter().map(|path| expanded(path.into())).eq(folders.iter().cloned()) {
-            text = set(&text, Some("backup"), "paths", &paths.to_string()).map_err(at(&self.profile))?;
-        }
-        if BTreeSet::from_iter(&exclude) != BTreeSet::from_iter(&old) {
-            text = set(&text, Some("backup"), "exclude-path", &Value::from(exclude).to_string())
-                .map_err(at(&self.profile))?;
-        }
-        Ok(text)
-    }
-
     fn job(&self) -> Job {
         Job {
             name: self.name.clone(),
@@ -246,15 +148,25 @@ impl Nightly {
         time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
     }
 
-    /// Writes the profile. Its folders are also the default of the next `join`.
+    /// Writes the profile. Its folders are also the default of the next `join`. The caches and the `secrets` inside
+    /// them are left out, because this device reads its snapshots without a passphrase.
     pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
-        let (path, mut text) = (self.profile(), self.text(folders, secrets)?);
+        let mut profile = Profile::nightly(&self.vault)?;
+        profile.set_paths("paths", folders)?;
+        // A folder that the member has named is kept, also inside a cache.
+        let holds_folder = |path: &PathBuf| folders.iter().any(|kept| kept.starts_with(path));
+        let mut unwanted = [&crate::os::caches(), secrets].concat();
+        let mut excluded = profile.paths("exclude-path")?;
+        excluded.retain(|path| !(unwanted.contains(path) && holds_folder(path)));
+        profile.set_paths("exclude-path", &excluded)?;
+        unwanted.retain(|path| secrets.contains(path) || !holds_folder(path));
+        profile.leave_out(&unwanted, folders)?;
         for (key, limit) in [("limit-upload", speed.upload), ("limit-download", speed.download)] {
             if let Some(limit) = limit {
-                text = set(&text, None, key, &format!("\"{}\"", ByteSize(limit))).map_err(at(&path))?;
+                profile.set_option(key, &ByteSize(limit).to_string())?;
             }
         }
-        durable::replace(&path, text.as_bytes()).map_err(unwritten(&path))
+        Ok(profile.save()?)
     }
 
     /// Removes the timer, if there is one.
@@ -303,19 +215,5 @@ impl Nightly {
             None => {}
         }
         if self.home.exists() { fs::remove_dir_all(&self.home).map_err(at(&self.home)) } else { Ok(()) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The list is replaced in either spelling, so an unread one would be lost.
-    #[test]
-    fn exclusions_are_read_in_both_spellings() {
-        for key in ["exclude-path", "exclude_path"] {
-            let Written { backup } = toml::from_str(&format!("[backup]\npaths = []\n{key} = ['/private']")).unwrap();
-            assert_eq!(backup.exclude.unwrap(), ["/private"]);
-        }
     }
 }

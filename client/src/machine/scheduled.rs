@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use potluck_engine::agent::Settings;
+use potluck_engine::nightly::Record;
 use potluck_engine::recovery::Recovery;
 
 use super::job;
@@ -13,7 +14,6 @@ use crate::human;
 use crate::machine::agent_folder::AgentFolder;
 use crate::session::home::DEFAULT_VAULT;
 use crate::session::{Environment, VaultFolder};
-use crate::tasks::routine::Record;
 use crate::tasks::status::ScheduledBackup;
 
 /// How long systemd may take to answer.

@@ -306,6 +306,9 @@ fn choose<G: Guide>(
     let Belongings { name, folders, skipped } =
         folders::choose(asker, is_nameless && !is_named, given, join.present_folders()?)?;
     answers.name = name;
+    if folders.is_empty() && wishes.folders.is_none() {
+        folders::refuse_to_end_list(&join.vault)?;
+    }
     let folders = folders::with_targets(join.host(), asker, folders)?;
     let space = match wishes.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),

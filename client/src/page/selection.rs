@@ -2,30 +2,21 @@
 //! from a request, so no request can set a command.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use potluck_proto::durable;
-use potluck_proto::human::ByteSize;
-use potluck_proto::text::Text;
-use potluck_proto::text::toml::{remove, set};
-use potluck_proto::transport::SPEED_MIN;
+use potluck_engine::nightly::{Profile, speed_limit, unattended};
 use serde::{Deserialize, Serialize};
-use toml::{Table, Value};
 
 use crate::archive::paths::as_stored;
 use crate::archive::{Pattern, Patterns, Source};
 use crate::os::{self, names};
 use crate::session::VaultFolder;
-use crate::session::home::expanded;
 
-const PROFILE_LIMIT: u64 = 2 << 20;
-
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Selection {
-    pub(crate) folders: Vec<String>,
+pub(super) struct Selection {
+    folders: Vec<String>,
     /// Paths below them that are left out.
     skipped: Vec<String>,
     patterns: Vec<String>,
@@ -39,37 +30,13 @@ pub(crate) fn on_disk(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
 
-fn all_on_disk(paths: Vec<String>) -> Vec<String> {
-    paths.into_iter().map(|path| on_disk(path.as_ref()).map_or(path, |local| local.display().to_string())).collect()
-}
-
-fn text(vault: &VaultFolder) -> anyhow::Result<String> {
-    match File::open(vault.nightly_profile()) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            Ok("[backup]\npaths = []\nexclude-caches = true\n".into())
-        }
-        file => Ok(Text::read(file?, PROFILE_LIMIT)?.as_str()?.into()),
-    }
-}
-
-/// A profile that backs up into this vault.
-fn pointed_at(mut text: String, vault: &VaultFolder) -> anyhow::Result<String> {
-    let device = potluck_engine::nightly::unattended(vault)?;
-    let home = std::path::absolute(device.path())?.with_file_name("");
-    text = set(&text, None, "home", &Value::from(&*home.to_string_lossy()).to_string())?;
-    text = set(&text, None, "vault", &Value::from(device.name()).to_string())?;
-    Ok(text)
-}
-
-/// Gives the `new` vault the whole profile of the `old` one.
-pub(crate) fn copy(old: &VaultFolder, new: &VaultFolder) -> anyhow::Result<()> {
-    Ok(durable::replace(&new.nightly_profile(), pointed_at(text(old)?, new)?.as_bytes())?)
+fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
+    paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
 /// Adds the targets of the links at or below a path to the nightly backup, and returns them.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let selection = Selection::read(vault)?;
-    let folders = Vec::from_iter(selection.folders.iter().filter_map(|folder| on_disk(folder.as_ref())));
+    let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = on_disk(path).unwrap_or_else(|| path.into());
     let targets = BTreeSet::from_iter(Source::files(&folders)?.links_out(&path, usize::MAX).into_iter().map(|it| it.1));
@@ -91,80 +58,45 @@ pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::
     selection.write(vault)
 }
 
-fn strings(table: &Table, key: &str) -> Vec<String> {
-    let value = table.get(key).or(table.get(&key.replace('-', "_")));
-    let all = value.into_iter().flat_map(|value| value.as_array().map_or(std::slice::from_ref(value), |all| all));
-    all.map(|value| value.as_str().map_or_else(|| value.to_string(), String::from)).collect()
-}
-
 impl Selection {
-    /// Fails for a profile that a person has given another form.
-    pub(crate) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
-        let top: Table = text(vault)?.parse().context("nightly.toml cannot be read")?;
-        let backup = top.get("backup").and_then(Value::as_table).filter(|backup| backup.contains_key("paths"));
-        let backup = backup.context("nightly.toml was written by hand, so it is changed by hand")?;
-        let paths = |key| {
-            strings(backup, key)
-                .into_iter()
-                .map(|path| as_stored(&expanded(path.into())).display().to_string())
-                .collect()
-        };
-        let [upload, download] = ["limit-upload", "limit-download"].map(|key| strings(&top, key).concat());
+    pub(super) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
+        let profile = Profile::nightly(vault)?;
+        let backup = profile.backup()?;
+        let shown = |paths: Vec<PathBuf>| paths.iter().map(|path| as_stored(path).display().to_string()).collect();
         Ok(Self {
-            folders: paths("paths"),
-            skipped: paths("exclude-path"),
-            patterns: strings(backup, "exclude"),
-            upload,
-            download,
+            folders: shown(profile.paths("paths")?),
+            skipped: shown(profile.paths("exclude-path")?),
+            patterns: backup.all("exclude", str::parse)?,
+            upload: backup.one("limit-upload", str::parse)?.unwrap_or_default(),
+            download: backup.one("limit-download", str::parse)?.unwrap_or_default(),
         })
     }
 
-    /// In bytes a second.
-    pub(crate) fn download_limit(&self) -> Option<u64> {
-        ByteSize::speed(&self.download).ok().map(|size| size.0)
-    }
-
-    pub(super) fn write(mut self, vault: &VaultFolder) -> anyhow::Result<()> {
-        let (old, mut text) = (Self::read(vault)?, text(vault)?);
+    pub(super) fn write(self, vault: &VaultFolder) -> anyhow::Result<()> {
+        let old = Self::read(vault)?;
         if self == old {
             return Ok(());
         }
-        ensure!(!self.folders.is_empty(), "tick at least one folder");
-        for folder in self.folders.iter().filter(|folder| !old.folders.contains(folder)).map(Path::new) {
-            ensure!(on_disk(folder).is_some_and(|folder| folder.exists()), "there is no folder {}", folder.display());
+        let added = Vec::from_iter(self.folders.iter().filter(|folder| !old.folders.contains(folder)).cloned());
+        for folder in &added {
+            ensure!(on_disk(folder.as_ref()).is_some_and(|folder| folder.exists()), "there is no folder {folder}");
         }
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
-        let home: PathBuf = std::path::absolute(vault.path())?.with_file_name("").components().collect();
-        for own in os::caches().iter().chain([&home]).map(|own| as_stored(own)) {
-            let is_new =
-                |folder: &String| own.starts_with(folder) && own != Path::new(folder) && !old.folders.contains(folder);
-            let shown = own.display().to_string();
-            self.skipped.extend((self.folders.iter().any(is_new) && !self.skipped.contains(&shown)).then_some(shown));
+        let mut profile = Profile::nightly(vault)?;
+        if !profile.backup()?.has_files() {
+            profile.point_at(&unattended(vault)?)?;
         }
-        if old.folders.is_empty() {
-            text = pointed_at(text, vault)?;
-        }
-        for (key, new, old) in [
-            ("paths", all_on_disk(self.folders), all_on_disk(old.folders)),
-            ("exclude-path", all_on_disk(self.skipped), all_on_disk(old.skipped)),
-            ("exclude", self.patterns, old.patterns),
-        ] {
-            if new != old {
-                text = set(&text, Some("backup"), key, &Value::from(new).to_string())?;
-            }
-        }
+        profile.set_paths("paths", &all_on_disk(&self.folders))?;
+        ensure!(profile.backup()?.has_files(), "tick at least one folder");
+        profile.set_paths("exclude-path", &all_on_disk(&self.skipped))?;
+        profile.leave_out(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
+        profile.set_list("exclude", self.patterns)?;
         for (key, speed) in [("limit-upload", self.upload.trim()), ("limit-download", self.download.trim())] {
-            ensure!(
-                speed.is_empty() || ByteSize::speed(speed).context("a speed cannot be read")?.0 >= SPEED_MIN,
-                "a speed must be at least {}",
-                ByteSize(SPEED_MIN)
-            );
-            text = if speed.is_empty() {
-                remove(&text, key)?
-            } else {
-                set(&text, None, key, &Value::from(speed).to_string())?
-            };
+            if !speed.is_empty() {
+                speed_limit(speed).map_err(anyhow::Error::msg).context("a speed cannot be taken")?;
+            }
+            profile.set_option(key, speed)?;
         }
-        durable::replace(&vault.nightly_profile(), text.as_bytes()).context("nightly.toml cannot be written")
+        Ok(profile.save()?)
     }
 }

@@ -9,6 +9,7 @@ use potluck::dates::{self, Within};
 use potluck::vault::sheet::RecoverySheet;
 use potluck::vault::token::DeviceToken;
 use potluck_engine::agent;
+use potluck_engine::nightly::Profile;
 use potluck_node::config::Settings;
 use potluck_node::simulate::Trace;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
@@ -33,6 +34,13 @@ pub fn run(data: &[u8]) {
     taken(whole.parse::<RecoverySheet>());
     taken(whole.parse::<DeviceToken>());
     taken(whole.parse::<agent::Settings>());
+    if let Some(mut profile) = taken(Profile::parse("p".as_ref(), &whole)) {
+        taken(profile.speed());
+        taken(profile.set_option("limit-upload", ""));
+        if taken(profile.set_paths("paths", &["/a".into()])).is_some() {
+            assert_eq!(taken(profile.paths("paths")), Some(vec!["/a".into()]));
+        }
+    }
     reads_back::<InviteToken>(&whole);
     if let Some(token) = taken(whole.parse::<ShortToken>()) {
         assert_eq!(token.to_string().parse::<ShortToken>().map(|again| again.secret), Ok(token.secret));

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentFile, Cause};
+use super::{AgentFile, Cause, Done, StepKind};
 use crate::exit::ExitCode;
 use crate::tasks::housekeeping::Chores;
-use crate::tasks::routine::{Done, StepKind};
 use crate::vault::gaps::Gaps;
 
 /// Most runs that are remembered.
@@ -28,7 +27,7 @@ pub struct Journal {
     pub failures: u32,
     /// The oldest comes first. Only the last of several like failures stays.
     pub runs: Vec<Run>,
-    /// After the last good backup another step of the profile has failed, and not for absent machines.
+    /// Whether any step is stuck. Earlier versions read only this.
     pub has_failed_step: bool,
     /// How the housekeeping stands.
     pub chores: Chores,
@@ -95,10 +94,10 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// That of a profile's steps. Only backups and the command before them count.
+    /// That of a profile's steps. Only backups and what prepares them count.
     #[must_use]
     pub fn of(done: &[Done]) -> Self {
-        let counts = |done: &&Done| matches!(done.step.kind, StepKind::Before | StepKind::Backup);
+        let counts = |done: &&Done| done.step.kind.decides_outcome();
         let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.went_well());
         match endings.min_by_key(|ending| ending.lacks_room() && !ending.lacks_root) {
             None if done.iter().any(|done| counts(&done)) => Self::Done,

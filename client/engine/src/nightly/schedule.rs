@@ -1,16 +1,51 @@
 //! When the agent works, and what it waits for. It goes by the wall clock, so it catches up after sleep.
+//!
+//! There are two rules for retries. The agent begins a new run ([`Next`]). A timer's run has nobody to do that, so it
+//! waits and repeats its step ([`Patience`]).
+
+use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use super::{DAY_MS, HOUR_MS, Journal, MINUTE_MS, Outcome, Settings};
+use crate::exit::ExitCode;
 
 /// The first delay after a failure. It doubles up to a limit, which is short while machines are missing: friends may
 /// be online together for only an hour.
 const FIRST_RETRY_MS: u64 = MINUTE_MS;
 const UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
 const FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
+
+/// The first delay before a run repeats a step.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+
+/// How long a run still waits for nodes.
+#[derive(Debug, Default)]
+pub(super) struct Patience {
+    /// What is left for all steps together.
+    budget: Duration,
+    pause: Duration,
+}
+
+impl Patience {
+    pub(super) fn new(budget: Duration) -> Self {
+        Self { budget, pause: FIRST_PAUSE }
+    }
+
+    pub(super) fn begin_step(&mut self) {
+        self.pause = FIRST_PAUSE;
+    }
+
+    pub(super) fn pause_after(&mut self, code: ExitCode) -> Option<Duration> {
+        let pause = self.pause;
+        self.budget = self.budget.checked_sub(pause).filter(|_| code == ExitCode::Unavailable)?;
+        // Add jitter, because other clients wait for the same nodes.
+        self.pause = pause.mul_f64(rand::random_range(1.5..2.0)).min(Duration::from_millis(UNREACHED_RETRY_MS));
+        Some(pause)
+    }
+}
 
 /// How the machine stands.
 #[derive(Debug, Clone, Copy, Default)]
@@ -116,4 +151,16 @@ fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Sett
     let (from, anchor) = (last_ms + every / 12, u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS);
     let since_anchor = (of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
     from + since_anchor.next_multiple_of(every).min(DAY_MS) - since_anchor
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {
+        let mut patience = Patience::new(Duration::from_secs(60));
+        let codes = [ExitCode::Fault, ExitCode::Unavailable, ExitCode::Unavailable];
+        assert_eq!(codes.map(|code| patience.pause_after(code)), [None, Some(FIRST_PAUSE), None]);
+    }
 }

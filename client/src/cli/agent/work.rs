@@ -1,113 +1,98 @@
 //! One run of the agent: the nightly profile, a ping, and housekeeping.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
-use potluck_engine::agent::{AgentFile, Cause, Journal, Outcome, Settings, Told};
-use potluck_engine::nightly::unattended;
+use potluck_engine::agent::Told;
+use potluck_engine::nightly::{
+    AgentFile, Cause, Journal, Outcome, Profile, RunReport, Settings, StepFacts, StepKind, lacks_key, unattended,
+};
 use potluck_engine::recovery::Recovery;
 use potluck_proto::notice::{Channel, Notice};
 
 use crate::cli::context::Context;
-use crate::cli::profile::{Ran, Run, recovering, run_steps};
-use crate::cli::{Hosted, exit_code, gaps, os, signalled};
+use crate::cli::profile::ProfileRun;
+use crate::cli::{Hosted, gaps, os, signalled};
 use crate::machine::agent_folder::AgentFolder;
-use crate::machine::scheduled;
-use crate::page::selection::Selection;
 use crate::session::{Environment, Session, SessionError};
 use crate::tasks::housekeeping::Housekeeping;
-use crate::tasks::routine::Ending;
 use crate::vault::gaps::GapKind;
 use crate::{ExitCode, human};
 
-const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
-
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
-    let (vault, screen, clock) = (context.folder()?, context.screen, &context.environment.clock);
+    let Context { screen, environment: Environment { clock, .. }, .. } = context;
+    let vault = context.folder()?;
     if Hosted::current().is_none() {
-        os::end_with_parent();
         os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
     }
     let _turn = AgentFolder::beside(&vault).turn(&vault).context("another run has not ended")?;
     // The default deletes nothing.
     let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
-    let (mut journal, begun_ms, profile) =
-        (Journal::read(&vault), clock(), std::path::absolute(vault.nightly_profile())?);
+    let path = &std::path::absolute(vault.nightly_profile())?;
+    let begun_ms = clock();
+    let mut journal = Journal::read(&vault);
     journal.begin(begun_ms);
     journal.write(&vault)?;
-    // A profile that has vanished is a failure, not a choice.
-    let has_vanished = !profile.exists() && scheduled::had_nightly(&vault);
-    let is_idle = Selection::read(&vault).is_ok_and(|it| it.folders.is_empty()) && !Recovery::is_pending(&vault);
-    let (outcome, ran) = if !has_vanished && is_idle {
-        // No backup waits for the result.
-        Box::pin(recovering::carry_on(&profile, true, &context.options, screen)).await;
-        (Outcome::Nothing, Ran::default())
-    } else {
-        match Box::pin(run_steps(Run::of_agent(profile), &context.options, screen)).await {
-            Ok(ran) => (Outcome::of(&ran.done), ran),
-            Err(error) => {
-                exit_code(Err(error), screen);
-                (Outcome::Failed, Ran { cause: Some(UNUSABLE), ..Ran::default() })
-            }
-        }
-    };
-    if outcome.is_good() {
-        let has_failed = |ending: Ending| {
-            !ending.went_well()
-                && !ending.lacks_room()
-                && !matches!(ending.code, ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted)
-        };
-        journal.has_failed_step = ran.done.iter().any(|done| has_failed(done.ending));
+
+    let mut report = ProfileRun { context, path, is_agents: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
+    let facts = StepFacts { has_work: true, lacks_key: lacks_key(&vault), awaits_files: Recovery::is_pending(&vault) };
+    let housekeeping = report.plan(StepKind::Housekeeping, facts);
+    report.enter_outcome(&mut journal, clock());
+    journal.detail(report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::line));
+    if report.outcome() == Outcome::Partial {
+        let command = format!("potluck run {} --disk-gone FOLDER", human::path(path));
+        journal.detail([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
     }
-    journal.end(outcome, ran.done.iter().map(|done| done.ending.left_out).sum(), clock());
-    if let Some(run) = journal.runs.last_mut().filter(|_| outcome == Outcome::Failed) {
-        run.cause = ran.cause.map(String::from);
-    }
-    if outcome.is_good() || outcome == Outcome::Partial {
-        journal.note_gaps(ran.gaps.iter().cloned().collect(), clock());
-    }
-    journal.detail(ran.gaps.iter().filter(|gap| !gap.accepted && gap.kind == GapKind::Link).take(3).map(gaps::line));
-    let command = format!("potluck run {} --disk-gone FOLDER", human::path(&vault.nightly_profile()));
-    journal.detail(
-        (outcome == Outcome::Partial)
-            .then(|| format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")),
-    );
     journal.write(&vault)?;
-    if !settings.notify.ping.is_empty()
-        && matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed)
-    {
-        let (cause, title, text) = Default::default();
-        let notice = Notice { cause, title, text, is_good: outcome == Outcome::Done };
-        potluck_notify::send(&settings.notify, Channel::Ping, &notice).await.unwrap_or_else(|why| screen.warn(why));
-    }
-    let key = unattended(&vault)?;
-    let is_halted = ran.done.iter().any(|done| matches!(done.ending.code, ExitCode::Damaged | ExitCode::Interrupted));
-    let is_halted = is_halted || Recovery::is_pending(&vault);
-    if matches!(outcome, Outcome::PutOff | Outcome::Unreached) || is_halted || key.needs_passphrase()? == Some(true) {
+    ping(context, &settings, report.outcome()).await;
+    if housekeeping.is_err() {
         return Ok(());
     }
+
     if Told::read(&vault).has_told(Cause::Thinning) {
         journal.chores.note_warning(begun_ms);
     }
     journal.chores.begin(begun_ms);
     journal.write(&vault)?;
-    let keep_house = async {
-        let session =
-            Session::open(&Environment { speed: ran.speed, ..context.environment.clone() }, key, None).await?;
-        let keep = settings.thin.then_some(settings.keep);
-        let said = Housekeeping { session: &session, made: &ran.made, begun_ms, keep, observer: screen }
-            .run_after(outcome.is_good(), &mut journal.chores)
-            .await;
-        session.close().await;
-        Ok::<_, SessionError>(said)
-    };
-    let kept = tokio::select! {
+    let ended = tokio::select! {
         biased;
-        kept = keep_house => kept,
-        () = signalled() => Ok(Vec::new()),
+        () = signalled() => Ok(ExitCode::Interrupted),
+        ended = keep_house(context, &settings, &report, &mut journal, begun_ms) => ended,
     };
-    let said = kept.unwrap_or_else(|why| {
+    if let Err(why) = &ended {
         journal.chores.note(false, begun_ms);
-        vec![format!("Old backups were not looked after: {why}.")]
-    });
-    journal.detail(said);
+        journal.detail([format!("Old backups were not looked after: {why}.")]);
+    }
+    report.note(StepKind::Housekeeping, ended.unwrap_or_else(|why| why.exit()));
+    report.enter_stuck_steps(&mut journal, clock());
     Ok(journal.write(&vault)?)
+}
+
+async fn ping(context: &Context<'_>, Settings { notify, .. }: &Settings, outcome: Outcome) {
+    let has_result = matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed);
+    if has_result && !notify.ping.is_empty() {
+        let (cause, title, text) = Default::default();
+        let notice = Notice { cause, title, text, is_good: outcome == Outcome::Done };
+        potluck_notify::send(notify, Channel::Ping, &notice).await.unwrap_or_else(|why| context.screen.warn(why));
+    }
+}
+
+async fn keep_house(
+    context: &Context<'_>,
+    settings: &Settings,
+    report: &RunReport,
+    journal: &mut Journal,
+    begun_ms: u64,
+) -> Result<ExitCode, SessionError> {
+    let vault = context.folder()?;
+    // The run has reported a profile that cannot be read.
+    let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
+    let session =
+        Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
+    let keep = settings.thin.then_some(settings.keep);
+    let housekeeping = Housekeeping { session: &session, made: &report.made, begun_ms, keep, observer: context.screen };
+    let said = housekeeping.run_after(report.outcome().is_good(), &mut journal.chores).await;
+    journal.detail(said);
+    session.close().await;
+    Ok(ExitCode::Success)
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::nightly::{Ending, ProfileError, Section};
 use potluck_proto::human::ByteSize;
 use potluck_proto::text;
 
@@ -26,17 +27,16 @@ use crate::cli::{process, signalled};
 use crate::machine::agent::settings;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
-use crate::tasks::routine::Ending;
 use crate::tasks::tags;
 use crate::vault::commit::HOST_LIMIT;
 use crate::vault::seal::ZSTD_LEVEL;
 use crate::{ExitCode, dates, human};
 
 /// Upper limit of `--read-concurrency`.
-const CONCURRENCY_LIMIT: u64 = 256;
+const CONCURRENCY_LIMIT: u16 = 256;
 
 /// The highest zstd level that fits a backup's memory budget.
-const LEVEL_LIMIT: i64 = 19;
+const LEVEL_LIMIT: u16 = 19;
 
 /// Signals within this time count as one: `timeout` sends one to the program and one to its group.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
@@ -85,12 +85,12 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "FOLDER=SNAPSHOT", value_parser = folder_and_snapshot)]
     read_from: Vec<(PathBuf, PathBuf)>,
     /// Number of files to read at once: fewer for a slow disk, more for a network folder
-    #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency as u64)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=CONCURRENCY_LIMIT))]
-    read_concurrency: u64,
+    #[arg(long, value_name = "N", default_value_t = BackupOptions::default().read_concurrency)]
+    #[arg(value_parser = up_to::<usize, CONCURRENCY_LIMIT>)]
+    read_concurrency: usize,
     /// Compression level for new data, 1 to 19; data that does not shrink is always stored uncompressed
     #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
-    #[arg(value_parser = clap::value_parser!(i32).range(1..=LEVEL_LIMIT))]
+    #[arg(value_parser = up_to::<i32, LEVEL_LIMIT>)]
     compression: i32,
     /// Only show what would be stored
     #[arg(long, short = 'n')]
@@ -154,6 +154,41 @@ impl Excludes {
 }
 
 impl Backup {
+    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        let concurrency = section.one("read-concurrency", up_to::<_, CONCURRENCY_LIMIT>)?;
+        Ok(Self {
+            paths: section.all("paths", Section::path)?,
+            files_from: section.all("files-from", Section::path)?,
+            files_from_raw: section.all("files-from-raw", Section::path)?,
+            stdin_name: section.one("stdin-name", str::parse)?.unwrap_or("stdin".into()),
+            piped: Piped {
+                stdin_command: section.one("stdin-command", str::parse)?,
+                allow_empty: section.switch("allow-empty")?,
+            },
+            excludes: Excludes {
+                exclude: section.all("exclude", str::parse)?,
+                exclude_file: section.all("exclude-file", Section::path)?,
+                exclude_path: section.all("exclude-path", Section::path)?,
+                exclude_caches: section.switch("exclude-caches")?,
+                exclude_if_present: section.all("exclude-if-present", str::parse)?,
+                exclude_larger_than: section.one("exclude-larger-than", str::parse)?,
+                exclude_xattr: section.all("exclude-xattr", str::parse)?,
+                one_file_system: section.switch("one-file-system")?,
+            },
+            tag: section.all("tag", str::parse)?,
+            host: section.one("host", host)?,
+            time: section.one("time", dates::parse)?,
+            reread: section.switch("reread")?,
+            disk_gone: section.all("disk-gone", Section::path)?,
+            read_from: section.all("read-from", folder_and_snapshot)?,
+            read_concurrency: concurrency.unwrap_or(BackupOptions::default().read_concurrency),
+            compression: section.one("compression", up_to::<_, LEVEL_LIMIT>)?.unwrap_or(ZSTD_LEVEL),
+            dry_run: section.switch("dry-run")?,
+            setup: None,
+            options: Options::read(section)?,
+        })
+    }
+
     fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
         let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path)).collect();
         for file in &self.files_from {
@@ -189,6 +224,11 @@ impl Backup {
     }
 }
 
+fn up_to<T: From<u16>, const LIMIT: u16>(typed: &str) -> Result<T, String> {
+    let number = typed.parse::<u16>().ok().filter(|number| (1..=LIMIT).contains(number));
+    number.map(T::from).ok_or_else(|| format!("write a whole number from 1 to {LIMIT}"))
+}
+
 fn folder_and_snapshot(typed: &str) -> Result<(PathBuf, PathBuf), &'static str> {
     let (folder, snapshot) = typed.split_once('=').ok_or("write it like /srv=/srv/.snapshot")?;
     Ok((expanded(folder.trim().into()), expanded(snapshot.trim().into())))
@@ -212,7 +252,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         host: args.host.clone().filter(|host| !host.is_empty()),
         time_ms: args.time,
         reread: args.reread,
-        read_concurrency: args.read_concurrency as usize,
+        read_concurrency: args.read_concurrency,
         compression: args.compression,
     };
     let stdin = || args.piped.open();

@@ -15,13 +15,13 @@ use crate::tasks::selection::{SnapshotFilter, others};
 pub(crate) struct FilterFlags {
     /// Only snapshots of this machine
     #[arg(long, value_name = "NAME")]
-    host: Option<String>,
+    pub(super) host: Option<String>,
     /// Only snapshots with this tag; if repeated, with all of them
     #[arg(long, value_name = "TAG")]
-    tag: Vec<String>,
+    pub(super) tag: Vec<String>,
     /// Only snapshots of this path; if repeated, of all of them
     #[arg(long, value_name = "PATH")]
-    path: Vec<PathBuf>,
+    pub(super) path: Vec<PathBuf>,
 }
 
 impl FilterFlags {

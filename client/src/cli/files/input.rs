@@ -15,7 +15,7 @@ pub(crate) struct Piped {
     pub(crate) stdin_command: Option<String>,
     /// Store standard input even if it is empty
     #[arg(long)]
-    allow_empty: bool,
+    pub(crate) allow_empty: bool,
 }
 
 impl Piped {

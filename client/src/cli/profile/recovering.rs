@@ -6,14 +6,13 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use potluck_engine::nightly::unattended;
+use potluck_engine::nightly::{Done, Ending, RunReport, StepFacts, StepKind, nightly_vault, unattended};
 use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
 
-use super::reading::Profile;
 use crate::ExitCode;
 use crate::archive::{FileError, RestoreError};
 use crate::cli::context::Context;
-use crate::cli::failure::{self, NotCertain};
+use crate::cli::failure::{self, Failure, NotCertain};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
@@ -23,7 +22,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::os::may_write;
 use crate::page::selection::keep_folders;
 use crate::session::{Home, Session, SessionError, VaultFolder};
-use crate::tasks::routine::{Done, Ending, StepId, StepKind, nightly_vault};
 use crate::vault::keyfile::Protection;
 
 /// The record for the snapshots of a nightly profile.
@@ -41,28 +39,26 @@ fn has_work(vault: &VaultFolder) -> bool {
     !Recovery::read(vault).is_ok_and(|it| it.is_none_or(is_done)) || !matches!(ShutOut::read(vault), Ok(None))
 }
 
-/// Goes on with a recovery. If the backup must wait, it returns how that has ended, and why in a sentence.
-pub(in crate::cli) async fn carry_on(
-    profile: &Path,
-    is_agents: bool,
-    options: &Options,
-    screen: &Screen,
-) -> Option<(Done, &'static str)> {
-    let (home, vault) = nightly_vault(profile).filter(|(_, vault)| has_work(vault))?;
+/// Goes on with a recovery. Its step fails only if the backup must wait.
+pub(super) async fn carry_on(context: &Context<'_>, profile: &Path, is_agents: bool, report: &mut RunReport) {
+    let Context { options, screen, .. } = context;
+    let Some((home, vault)) = nightly_vault(profile) else { return };
+    let facts = StepFacts { has_work: has_work(&vault), ..StepFacts::default() };
+    let Ok(step) = report.plan(StepKind::Recover, facts) else { return };
     // A slip in the profile stops the backup, but not the files.
-    let steps = Profile::load(profile).map(|profile| profile.steps).unwrap_or_default();
-    let (options, begun) = (steps.first().map_or(options.clone(), |step| step.options().over(options)), Instant::now());
+    let options = super::steps(profile, options).map_or(options.clone(), |steps| steps[0].options.clone());
+    let begun = Instant::now();
     let ended = tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Interrupted),
         ended = restore((&home, &vault), is_agents, options, screen) => ended,
     };
     let cause = match &ended {
-        Ok(ExitCode::Success) => return None,
+        Ok(ExitCode::Success) => return report.note(step.kind, ExitCode::Success),
         // Without a quorum no backup can be made anyway. If one came just now, the older files would become the latest.
         Err(error) if !Recovery::is_pending(&vault) && !error.downcast_ref().is_some_and(lacks_quorum) => {
             screen.warn(format!("the recovery is not finished: {}", failure::text(error)));
-            return None;
+            return report.note(step.kind, Failure::of(error).code);
         }
         Err(error) if error.downcast_ref().is_some_and(RestoreError::is_disk_full) => {
             "Your files cannot come back: this computer's disk is full. Backups wait for them."
@@ -72,8 +68,8 @@ pub(in crate::cli) async fn carry_on(
         }
         _ => "Your files have not come back yet, and no backup is made until they have: 'potluck recover' says why.",
     };
-    let (step, ending) = (StepId { kind: StepKind::Before, number: 1 }, Ending::of_error(exit_code(ended, screen)));
-    Some((Done { step, ending, took: begun.elapsed() }, cause))
+    report.cause = Some(cause);
+    report.end(Done { step, ending: Ending::of_error(exit_code(ended, screen)), took: begun.elapsed() });
 }
 
 fn lacks_quorum(error: &SessionError) -> bool {

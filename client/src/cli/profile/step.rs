@@ -1,35 +1,103 @@
-//! The commands that a run consists of, each with its options.
+//! The steps of a run, each with the options of its command.
+
+use futures_util::FutureExt;
+use potluck_engine::nightly::{Ending, Profile, ProfileError, RunReport, Section, StepKind};
 
 use crate::ExitCode;
 use crate::archive::StoreError;
-use crate::cli::backups::backup::{self, Backup};
-use crate::cli::backups::snapshots::Forget;
+use crate::cli::backups::backup::{Backup, backup};
+use crate::cli::backups::snapshots::{Forget, forget};
 use crate::cli::context::Context;
-use crate::cli::failure::{self, Failure};
-use crate::cli::mount::Mount;
+use crate::cli::failure::{Failure, Usage};
+use crate::cli::mount::{Mount, mount};
 use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;
-use crate::cli::upkeep::check::Check;
-use crate::cli::upkeep::prune::Prune;
-use crate::cli::upkeep::recode::Recode;
-use crate::cli::vault::VaultCommand;
-use crate::cli::{Command, exit_code, run};
-use crate::session::SessionError;
-use crate::tasks::routine::{Ending, StepId, StepKind};
-use crate::vault::gaps::Gap;
+use crate::cli::upkeep::check::{Check, check};
+use crate::cli::upkeep::prune::{Prune, prune};
+use crate::cli::upkeep::recode::{Recode, recode};
+use crate::cli::{ONLY_FOR_READERS, unless_interrupted};
+use crate::session::{SessionError, VaultFolder};
 
-/// What the steps of a run have made and met.
-#[derive(Default)]
-pub(super) struct Results {
-    /// The ids of the snapshots.
-    pub(super) made: Vec<String>,
-    pub(super) gaps: Vec<Gap>,
-    pub(super) errors: Vec<(StepId, String)>,
-    pub(super) cause: Option<&'static str>,
+#[derive(Debug, Clone)]
+pub(super) struct Step {
+    pub(super) kind: StepKind,
+    /// Its own, and those of the whole run where it has none.
+    pub(super) options: Options,
+    pub(super) task: Task,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Task {
+    Flush,
+    Backup(Box<Backup>),
+    Forget(Box<Forget>),
+    Prune(Prune),
+    Check(Check),
+    Recode,
+}
+
+impl Task {
+    pub(super) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        Ok(match section.step.kind {
+            StepKind::Backup => Self::Backup(Backup::read(section)?.into()),
+            StepKind::Forget => Self::Forget(Forget::read(section)?.into()),
+            StepKind::Prune => Self::Prune(Prune::read(section)?),
+            _ => Self::Check(Check::read(section)?),
+        })
+    }
+}
+
+impl Step {
+    /// The steps of a profile's sections.
+    pub(super) fn all(profile: &Profile, run: &Options) -> Result<Vec<Self>, ProfileError> {
+        let read = |section: &Section<'_>| {
+            let task = Task::read(section)?;
+            section.finish()?;
+            Ok(Self { kind: section.step.kind, options: Options::read(section)?.over(run), task })
+        };
+        profile.sections()?.iter().map(read).collect()
+    }
+
+    /// If its vault cannot be found, the step says why when it runs.
+    pub(super) fn vault(&self, screen: &Screen) -> Option<VaultFolder> {
+        Context::new(self.options.clone(), screen).ok()?.folder().ok()
+    }
+
+    /// Runs it once.
+    pub(super) async fn run(self, report: &mut RunReport, screen: &Screen) -> anyhow::Result<Ending> {
+        const REMAINS: &str = "Nothing is lost: the next run goes on from there.";
+        let Self { kind, options, task } = self;
+        anyhow::ensure!(options.sources.is_empty() || kind == StepKind::Check, Usage(ONLY_FOR_READERS.into()));
+        let context = &Context::new(options.clone(), screen)?;
+        let work = match task {
+            // A backup handles signals itself.
+            Task::Backup(args) => {
+                let (ending, done) = Box::pin(backup(context, *args)).await?;
+                report.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
+                report.made.extend(done.map(|done| done.id));
+                return Ok(ending);
+            }
+            Task::Flush => mount(Mount::flush(options), &context.options, screen).boxed_local(),
+            Task::Forget(args) => forget(context, *args).boxed_local(),
+            Task::Prune(args) => prune(context, args).boxed_local(),
+            Task::Check(args) => check(context, args).boxed_local(),
+            Task::Recode => recode(context, Recode::nightly(options)).boxed_local(),
+        };
+        unless_interrupted(screen, REMAINS, work).await.map(Ending::of)
+    }
+}
+
+/// The vault of each backup. A dry run has none.
+pub(super) fn backup_vaults(steps: &[Step], screen: &Screen) -> Vec<Option<VaultFolder>> {
+    let vault = |step: &Step| match &step.task {
+        Task::Backup(backup) => Some(step.vault(screen).filter(|_| !backup.dry_run)),
+        _ => None,
+    };
+    steps.iter().filter_map(vault).collect()
 }
 
 /// Why a backup has failed, for a notice. An error's own text may name files.
-fn cause(error: &anyhow::Error) -> &'static str {
+pub(super) fn cause(error: &anyhow::Error) -> &'static str {
     let session = error.chain().find_map(|cause| cause.downcast_ref::<SessionError>());
     let disk = error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());
     match (error.downcast_ref(), session, Failure::of(error).code) {
@@ -47,78 +115,5 @@ fn cause(error: &anyhow::Error) -> &'static str {
             "The backup has failed: this computer's disk is full."
         }
         _ => "The backup has failed: 'potluck status' shows the error.",
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(super) enum Step {
-    /// Uploads what the mounts of a vault have left.
-    Flush(Options),
-    Backup(Box<Backup>),
-    Forget(Box<Forget>),
-    Prune(Prune),
-    Check(Check),
-    /// Recodes a vault, and prunes it.
-    Recode(Options),
-}
-
-impl Step {
-    /// The step that a section of a profile stands for.
-    pub(super) fn of(command: Command) -> Option<Self> {
-        Some(match command {
-            Command::Backup(backup) => Self::Backup(backup.into()),
-            Command::Forget(forget) => Self::Forget(forget.into()),
-            Command::Prune(prune) => Self::Prune(prune),
-            Command::Check(check) => Self::Check(check),
-            _ => return None,
-        })
-    }
-
-    pub(super) fn kind(&self) -> StepKind {
-        match self {
-            Self::Flush(_) => StepKind::Flush,
-            Self::Backup(_) => StepKind::Backup,
-            Self::Forget(_) => StepKind::Forget,
-            Self::Prune(_) => StepKind::Prune,
-            Self::Check(_) => StepKind::Check,
-            Self::Recode(_) => StepKind::Recode,
-        }
-    }
-
-    pub(super) fn options(&self) -> &Options {
-        match self {
-            Self::Flush(options) | Self::Recode(options) => options,
-            Self::Backup(backup) => &backup.options,
-            Self::Forget(forget) => &forget.options,
-            Self::Prune(prune) => &prune.options,
-            Self::Check(check) => &check.options,
-        }
-    }
-
-    /// Runs it once, and prints its error. The options of the whole `run` count where it has none of its own.
-    pub(super) async fn run(&self, id: StepId, results: &mut Results, run: &Options, screen: &Screen) -> Ending {
-        self.clone().try_run(results, run, screen).await.unwrap_or_else(|error| {
-            results.errors.push((id, failure::text(&error)));
-            results.cause = (id.kind == StepKind::Backup).then(|| cause(&error)).or(results.cause);
-            Ending::of_error(exit_code(Err(error), screen))
-        })
-    }
-
-    async fn try_run(self, results: &mut Results, options: &Options, screen: &Screen) -> anyhow::Result<Ending> {
-        let command = match self {
-            Self::Backup(args) => {
-                let context = Context::new(args.options.over(options), screen)?;
-                let (ending, done) = Box::pin(backup::backup(&context, *args)).await?;
-                results.gaps.extend(done.iter().flat_map(|done| done.stats.gaps.all()).cloned());
-                results.made.extend(done.map(|done| done.id));
-                return Ok(ending);
-            }
-            Self::Flush(own) => Command::Mount(Mount::flush(own)),
-            Self::Forget(forget) => Command::Forget(*forget),
-            Self::Prune(prune) => Command::Prune(prune),
-            Self::Check(check) => Command::Check(check),
-            Self::Recode(own) => Command::Vault(VaultCommand::Recode(Recode::nightly(own))),
-        };
-        Box::pin(run(command, options.clone(), screen)).await.map(Ending::of)
     }
 }

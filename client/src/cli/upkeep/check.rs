@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::nightly::{ProfileError, Section};
 use serde_json::json;
 
 use super::prune::tell_losses;
@@ -47,6 +48,17 @@ pub(crate) struct Check {
     read_data_subset: Option<Part>,
     #[command(flatten)]
     pub(crate) options: Options,
+}
+
+impl Check {
+    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        section.refuse_together("read-data-subset", &["read-data"])?;
+        Ok(Self {
+            read_data: section.switch("read-data")?,
+            read_data_subset: section.one("read-data-subset", portion)?,
+            options: Options::read(section)?,
+        })
+    }
 }
 
 /// A part of all data: a random one, or one of several equal ones.

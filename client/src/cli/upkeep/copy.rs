@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
+use potluck_engine::nightly::{Profile, unattended};
 use serde_json::json;
 
 use crate::cli::context::Context;
@@ -143,11 +144,11 @@ pub(crate) async fn update(
 /// `agent copy`: updates the chosen copies that are due and there.
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, clock) = (context.folder()?, &context.environment.clock);
-    let download = crate::page::selection::Selection::read(&vault).ok().and_then(|it| it.download_limit());
+    let download = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default().download;
     let speed = crate::session::Speed { download, ..context.environment.speed };
     let environment = crate::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
-        match Session::open(&environment, potluck_engine::nightly::unattended(&vault)?, None).await {
+        match Session::open(&environment, unattended(&vault)?, None).await {
             Ok(session) => {
                 let copy = CopyFolder::of(&path, session.vault_id()).map_err(Into::into);
                 let updated = update(context, &session, &path, copy, UpdateOptions::default()).await;

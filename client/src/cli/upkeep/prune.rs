@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
+use potluck_engine::nightly::{ProfileError, Section};
 use serde_json::json;
 
 use crate::ExitCode;
@@ -43,6 +44,27 @@ pub(crate) struct Prune {
     dry_run: bool,
     #[command(flatten)]
     pub(crate) options: Options,
+}
+
+impl Prune {
+    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        Ok(Self {
+            max_unused: section.one("max-unused", potluck_proto::human::Percent::whole)?.unwrap_or(MAX_UNUSED),
+            accept_loss: accepted_losses(section)?,
+            now: section.switch("now")?,
+            dry_run: section.switch("dry-run")?,
+            options: Options::read(section)?,
+        })
+    }
+}
+
+/// Like its flag, this key needs no value: it may be `true`.
+pub(crate) fn accepted_losses(section: &Section<'_>) -> Result<Vec<String>, ProfileError> {
+    if matches!(section.switch("accept-loss"), Ok(true)) {
+        return Ok(vec![COMMITS.into()]);
+    }
+    let lists: Vec<String> = section.all("accept-loss", str::parse)?;
+    Ok(lists.iter().flat_map(|list| list.split(',')).map(String::from).collect())
 }
 
 #[derive(Debug, Args)]

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use potluck_engine::nightly::Profile;
 use potluck_proto::text::bare;
 
 use super::guide::{Answer, Asker, Guide, Question, refuse};
@@ -9,6 +10,7 @@ use crate::archive::Source;
 use crate::human;
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice};
+use crate::session::VaultFolder;
 use crate::session::home::expanded;
 
 /// How deep `join` looks for links, and how many it offers.
@@ -50,6 +52,18 @@ pub(super) fn choose<G: Guide>(
     let question =
         Question::Folders { name: asks_name.then_some(&login), folders: given.is_none().then_some(&default) };
     asker.until(question, read)
+}
+
+/// No folders mean no nightly backup. That must not end one whose files come from a list or a command.
+pub(super) fn refuse_to_end_list(vault: &VaultFolder) -> Result<(), MachineError> {
+    let profile = Profile::nightly(vault)?;
+    if profile.paths("paths")?.is_empty() && profile.backup()?.has_files() {
+        return refuse(
+            "nightly.toml names its files in another way than by paths. Add a --folder to keep that backup, \
+             or end it with --no-folders",
+        );
+    }
+    Ok(())
 }
 
 /// Offers to keep what lies behind the links near the top of the folders. The first backup finds the deeper ones.

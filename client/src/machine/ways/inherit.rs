@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use potluck_engine::agent::Settings;
+use potluck_engine::nightly::{Profile, Settings};
 use potluck_engine::recovery::{LostComputer, Places};
 use potluck_proto::durable;
 use potluck_proto::human::Span;
@@ -50,20 +50,14 @@ pub(super) struct Inheritance {
     rest: Table,
 }
 
-/// A table with its keys spelled as flags are.
-fn respelled(table: Table) -> Table {
-    let spelled = |key: String| key.trim().trim_start_matches('-').to_lowercase().replace('_', "-");
-    table.into_iter().map(|(key, value)| (spelled(key), value)).collect()
-}
-
 /// Splits a profile into its harmless part and the rest. Neither has the paths, nor the device that backs up.
 fn split(profile: Table, places: &Places) -> (Table, Table) {
     let (mut plain, mut rest): (Table, Table) =
-        respelled(profile).into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
+        profile.into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
     rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
     if let Some(Value::Table(backup)) = rest.get("backup").cloned() {
         let (mut filters, mut others): (Table, Table) =
-            respelled(backup).into_iter().partition(|(key, _)| FILTERS.contains(&key.as_str()));
+            backup.into_iter().partition(|(key, _)| FILTERS.contains(&key.as_str()));
         others.remove("paths");
         for key in ["exclude", "exclude-path"] {
             let Some(value) = filters.get_mut(key) else { continue };
@@ -122,7 +116,8 @@ impl Inheritance {
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
         let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
         let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
-        let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), text.parse::<Table>().ok()?)));
+        let read = |text: &str| Profile::parse(FORMER.as_ref(), text).ok().map(Profile::into_table);
+        let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
         let (mut plain, mut rest) = profile.clone().map(|(_, table)| split(table, places)).unwrap_or_default();
         if places.is_doubted {
             settings.iter_mut().for_each(|settings| settings.keep = Default::default());
@@ -258,7 +253,8 @@ mod tests {
             [forget]
             keep-last = 1
         "#;
-        let (plain, rest) = split(profile.parse().unwrap(), &serde_json::from_str(places).unwrap());
+        let profile = Profile::parse(FORMER.as_ref(), profile).unwrap().into_table();
+        let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap());
         let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
         assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
         let commands =

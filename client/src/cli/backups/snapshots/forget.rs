@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use owo_colors::Style;
+use potluck_engine::nightly::{ProfileError, Section};
 use serde_json::json;
 
 use super::row;
@@ -94,6 +95,40 @@ pub(crate) struct Forget {
 }
 
 impl Forget {
+    pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
+        section.refuse_together("paths", &["host", "tag", "path"])?;
+        section.refuse_together("prune", &["dry-run"])?;
+        if section.has("accept-loss") && !section.has("prune") {
+            return Err(section.mistake("accept-loss", "needs prune = true"));
+        }
+        let groups =
+            |text: &str| text.split(',').map(|name| Group::from_str(name, false)).collect::<Result<Vec<_>, _>>();
+        let group_by = section.all("group-by", groups)?.concat();
+        Ok(Self {
+            ids: section.all("paths", str::parse)?,
+            policy: Rules {
+                keep_last: section.one("keep-last", str::parse)?,
+                keep_hourly: section.one("keep-hourly", str::parse)?,
+                keep_daily: section.one("keep-daily", str::parse)?,
+                keep_weekly: section.one("keep-weekly", str::parse)?,
+                keep_monthly: section.one("keep-monthly", str::parse)?,
+                keep_yearly: section.one("keep-yearly", str::parse)?,
+                keep_within: section.one("keep-within", str::parse)?,
+                keep_tag: section.all("keep-tag", str::parse)?,
+            },
+            filter: FilterFlags {
+                host: section.one("host", str::parse)?,
+                tag: section.all("tag", str::parse)?,
+                path: section.all("path", Section::path)?,
+            },
+            group_by: if group_by.is_empty() { vec![Group::Host, Group::Paths] } else { group_by },
+            prune: section.switch("prune")?,
+            accept_loss: prune::accepted_losses(section)?,
+            dry_run: section.switch("dry-run")?,
+            options: Options::read(section)?,
+        })
+    }
+
     fn task(&self) -> Result<ForgetOptions, Usage> {
         let mut task = ForgetOptions::default();
         let policy = &mut task.policy;

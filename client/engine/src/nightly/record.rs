@@ -3,25 +3,20 @@
 //! A run that fails leaves nothing in the vault, so the record lies in the folder of the device that backs up. Layout:
 //! FORMAT.md, "Record of a profile".
 
-use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::durable;
-use potluck_proto::text::Text;
 use serde::{Deserialize, Serialize};
 
+use super::files::{self, AgentError, at};
 use super::{Done, StepId, StepKind};
 use crate::exit::ExitCode;
-use crate::human;
 use crate::os::NameBytes;
 use crate::session::VaultFolder;
 
 const PREFIX: &str = "run-";
 const SUFFIX: &str = ".toml";
-
-/// Longest record, in bytes.
-const FILE_LIMIT: u64 = 16 << 10;
 
 /// Most characters of an error that are kept.
 const WHY_LIMIT: usize = 600;
@@ -61,21 +56,9 @@ pub enum News<'a> {
     Met { done: &'a [Done], is_scheduled: bool, errors: &'a [(StepId, String)] },
 }
 
-/// A record that cannot be read or written.
-#[derive(Debug, thiserror::Error)]
-#[error("{}: {why}", human::path(path))]
-pub struct RecordError {
-    path: PathBuf,
-    why: String,
-}
-
-fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> RecordError {
-    move |why| RecordError { path: path.into(), why: why.to_string() }
-}
-
 impl Record {
     /// The records in a device's folder, each with the error if it cannot be read.
-    pub fn all(folder: &VaultFolder) -> Vec<Result<Self, RecordError>> {
+    pub fn all(folder: &VaultFolder) -> Vec<Result<Self, AgentError>> {
         let is_record = |name: &[u8]| name.starts_with(PREFIX.as_bytes()) && name.ends_with(SUFFIX.as_bytes());
         let entries = fs::read_dir(folder.path()).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> =
@@ -84,15 +67,11 @@ impl Record {
         paths.iter().filter_map(|path| Self::read(path).transpose()).collect()
     }
 
-    fn read(path: &Path) -> Result<Option<Self>, RecordError> {
-        let text = match File::open(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            file => Text::read(file.map_err(at(path))?, FILE_LIMIT).map_err(at(path))?,
-        };
-        toml::from_str(text.as_str().map_err(at(path))?).map(Some).map_err(|error| at(path)(error.message()))
+    fn read(path: &Path) -> Result<Option<Self>, AgentError> {
+        files::text(path)?.map(|text| toml::from_str(&text).map_err(|error| at(path)(error.message()))).transpose()
     }
 
-    fn path(vault: &VaultFolder, profile: &Path) -> Result<PathBuf, RecordError> {
+    fn path(vault: &VaultFolder, profile: &Path) -> Result<PathBuf, AgentError> {
         let hash = blake3::hash(profile.canonicalize().map_err(at(profile))?.as_os_str().as_bytes());
         Ok(vault.path().join(format!("{PREFIX}{}{SUFFIX}", &hash.to_hex()[..16])))
     }
@@ -104,14 +83,14 @@ impl Record {
     }
 
     /// Notes that it is no longer.
-    pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), RecordError> {
+    pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
         fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(at(&path))
     }
 
     /// Carries a profile's record over to the device that backs up from now on, so that a stop still shows. If the
     /// `former` one kept none, its last sight of the vault counts as its last backup.
-    pub fn hand_over(former: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), RecordError> {
+    pub fn hand_over(former: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let seen_ms = former.seen().ok().map(|seen| seen.committed_ms).filter(|ms| *ms > 0);
         let guess =
             seen_ms.map(|since_ms| Self { profile: profile.into(), since_ms, succeeded_ms: None, failure: None });
@@ -121,8 +100,18 @@ impl Record {
         }
     }
 
-    fn write(&self, path: &Path) -> Result<(), RecordError> {
+    fn write(&self, path: &Path) -> Result<(), AgentError> {
         durable::replace(path, toml::to_string(self).map_err(at(path))?.as_bytes()).map_err(at(path))
+    }
+
+    /// Updates a profile's record in the vault of each of its `backups`. Returns what has failed.
+    #[must_use]
+    pub fn update_all(profile: &Path, backups: &[Option<VaultFolder>], news: News<'_>, now_ms: u64) -> Vec<String> {
+        let failures = backups.iter().flatten().filter_map(|vault| {
+            let numbers = (1..=backups.len()).filter(|number| backups[number - 1].as_ref() == Some(vault));
+            Self::update(vault, profile, news, &Vec::from_iter(numbers), now_ms).err()
+        });
+        failures.map(|why| format!("'potluck status' will not know how this profile fares: {why}")).collect()
     }
 
     /// Brings the record of a profile up to date in a vault, into which its `backups` with these numbers go.
@@ -132,7 +121,7 @@ impl Record {
         news: News<'_>,
         backups: &[usize],
         now_ms: u64,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
         let mut record = match (Self::read(&path), news) {
             (Ok(Some(record)), _) => record,

@@ -7,9 +7,8 @@ use std::path::Path;
 use potluck_proto::durable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
 
-use crate::machine::agent_report::add_gaps;
-use crate::tasks::routine::Done;
-use crate::vault::gaps::Gap;
+use super::Done;
+use crate::vault::gaps::{Gap, Gaps};
 
 const PREFIX: &str = "potluck_run_";
 const SUCCESS: &str = "success_time_seconds";
@@ -40,13 +39,21 @@ fn text(before: &str, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) ->
     gauges.into_text()
 }
 
+/// Adds the series of the open gaps.
+pub fn add_gaps(gauges: &mut Gauges, gaps: &Gaps) {
+    let totals = gaps.totals();
+    let each = || totals.iter().map(|(kind, total)| (label("kind", kind.name()), *total));
+    gauges.add("gap_paths", "Paths in the open gaps of the last backup", each().map(|(kind, it)| (kind, it.0)));
+    gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, it)| (kind, it.1)));
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
     use crate::ExitCode;
-    use crate::tasks::routine::{Ending, StepId, StepKind};
+    use crate::nightly::{Ending, StepId, StepKind};
 
     fn backup(code: u8) -> [Done; 1] {
         let (step, took) = (StepId { kind: StepKind::Backup, number: 1 }, Duration::from_millis(1500));

@@ -1,0 +1,91 @@
+//! Says of each step of a run that it is due, or why it is skipped. It reads no file and no clock.
+
+use super::{Done, Outcome, StepKind};
+use crate::exit::ExitCode;
+
+/// What the plan must know when a step's turn has come.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StepFacts {
+    /// The profile or the vault has something for the step to do.
+    pub has_work: bool,
+    /// Every key of this computer needs a passphrase.
+    pub lacks_key: bool,
+    /// A lost computer's files are still on their way.
+    pub awaits_files: bool,
+}
+
+/// Why a step does not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Skip {
+    /// The user's own command before the run has failed, so a backup might store stale files.
+    Unprepared,
+    /// After a failed backup, the old snapshots may be the only copy.
+    BackupFailed,
+    /// A signal has stopped a step.
+    Interrupted,
+    /// A backup had no room for some files, so nothing is forgotten. The other steps run, as a prune may free room.
+    LackedRoom,
+    /// It has nothing to do.
+    NoWork,
+    /// A lost computer's files come first. A backup without them would become the latest.
+    Recovering,
+    /// Nobody has asked for this step, and an earlier one has met trouble.
+    Troubled,
+    /// Nobody is there to type the passphrase. Only this reason does not pass by itself.
+    NeedsPassphrase,
+}
+
+/// Whether a step is due after those that are `done`. The first rule that fits decides.
+pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[Done]) -> Result<(), Skip> {
+    use StepKind::{After, Backup, Before, Forget, Housekeeping, Recode, Recover};
+    let has_met = |code| done.iter().any(|done| done.ending.code == code);
+    let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.ending.is_finished);
+    match kind {
+        _ if !facts.has_work => Err(Skip::NoWork),
+        // The user's own command cleans up even after a signal.
+        _ if has_met(ExitCode::Interrupted) && kind != After => Err(Skip::Interrupted),
+        Housekeeping if facts.lacks_key => Err(Skip::NeedsPassphrase),
+        Housekeeping if facts.awaits_files => Err(Skip::Recovering),
+        Housekeeping if has_met(ExitCode::Damaged) || Outcome::of(done) == Outcome::Unreached => Err(Skip::Troubled),
+        // After a failed backup it thins nothing out, but its prune may free the room that was lacking.
+        Housekeeping => Ok(()),
+        _ if has_failed(Recover) => Err(Skip::Recovering),
+        _ if has_failed(Before) => Err(Skip::Unprepared),
+        Backup | After => Ok(()),
+        _ if has_failed(Backup) => Err(Skip::BackupFailed),
+        Forget if done.iter().any(|done| done.ending.lacks_room()) => Err(Skip::LackedRoom),
+        Recode if done.iter().any(|done| !done.ending.is_finished) => Err(Skip::Troubled),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::StepKind::{After, Backup, Before, Check, Forget, Housekeeping, Prune, Recode, Recover};
+    use super::*;
+    use crate::nightly::{Ending, StepId};
+
+    #[test]
+    fn each_ending_lets_only_the_harmless_steps_follow() {
+        let all = [Backup, Forget, Prune, Recode, After, Housekeeping];
+        let crowded = Ending { is_finished: true, ..Ending::of(ExitCode::Fault) };
+        for (kind, ending, expected) in [
+            (Backup, Ending::of(ExitCode::LeftOut), &all[..]),
+            (Backup, crowded, &[Backup, Prune, Recode, After, Housekeeping]),
+            (Backup, Ending::of(ExitCode::Missing), &[Backup, After, Housekeeping]),
+            // A closed pipe ends a step early, and its code is still a success.
+            (Backup, Ending::of_error(ExitCode::Success), &[Backup, After, Housekeeping]),
+            (Backup, Ending::of(ExitCode::Unavailable), &[Backup, After]),
+            (Backup, Ending::of(ExitCode::Interrupted), &[After]),
+            (Before, Ending::of(ExitCode::Fault), &[Housekeeping]),
+            (Recover, Ending::of(ExitCode::Unavailable), &[]),
+            (Check, Ending::of(ExitCode::Damaged), &[Backup, Forget, Prune, After]),
+        ] {
+            let done = [Done { step: StepId { kind, number: 1 }, ending, took: Default::default() }];
+            let facts = StepFacts { has_work: true, ..StepFacts::default() };
+            let due = Vec::from_iter(all.into_iter().filter(|next| decide(*next, facts, &done).is_ok()));
+            assert_eq!(due, expected, "after {done:?}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! A profile: the TOML file that says what a run does. This is its only reader, and `editing` is its only writer.
+//!
+//! Each section is a command, and each key is one of that command's options. A key above the sections counts in all.
+
+mod editing;
+mod section;
+
+use std::error::Error;
+use std::fs::File;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::human::ByteSize;
+use potluck_proto::text::{Text, complaint, excerpt};
+use potluck_proto::transport::SPEED_MIN;
+use toml::de::DeTable;
+use toml::{Table, Value};
+
+pub use self::section::Section;
+use super::{StepId, StepKind};
+use crate::human;
+use crate::session::home::expanded;
+use crate::session::{Speed, VaultFolder};
+
+/// The steps that have sections.
+const SECTIONS: [StepKind; 4] = [StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check];
+const HEADINGS: &str = "[backup], [forget], [prune], [check]";
+
+/// Keys that are about the whole run.
+const RUN_KEYS: [&str; 4] = ["before", "after", "metrics", "name"];
+
+/// Longest profile, in bytes: room for some ten thousand paths. Reading takes up to a hundred times as much memory.
+const FILE_LIMIT: u64 = 2 << 20;
+
+/// Most sections, and most bytes of all their values. A key above the sections counts once for each.
+const SECTIONS_LIMIT: usize = 1000;
+const VALUES_LIMIT: usize = 16 << 20;
+
+/// Why a profile cannot be used or changed. The file is as it was.
+#[derive(Debug, thiserror::Error)]
+pub enum ProfileError {
+    /// The file cannot be read or written.
+    #[error("{0}")]
+    File(String, #[source] Box<dyn Error + Send + Sync>),
+    /// Its text has a mistake.
+    #[error("{}: {}", human::path(.0), .1)]
+    Invalid(PathBuf, String),
+}
+
+/// A profile's text, and what it says.
+#[derive(Debug, Default)]
+pub struct Profile {
+    /// Its file.
+    pub path: PathBuf,
+    /// A shell command that prepares the run.
+    pub before: Option<String>,
+    /// One that cleans up.
+    pub after: Option<String>,
+    pub(super) metrics: Option<PathBuf>,
+    /// Its name in the metrics.
+    pub(super) name: String,
+    text: String,
+    /// All keys, spelled as flags are.
+    table: Table,
+}
+
+/// A key as it stands in the text.
+struct WrittenKey {
+    spelling: String,
+    /// From the key's first byte to the end of its value.
+    span: Range<usize>,
+}
+
+impl Profile {
+    /// Reads a file.
+    pub fn load(path: &Path) -> Result<Self, ProfileError> {
+        let failed = |advice, why| ProfileError::File(format!("cannot read {}{advice}", path.display()), why);
+        let file = File::open(path).map_err(|why| failed(": 'potluck run --example' prints an example", why.into()))?;
+        let text = Text::read(file, FILE_LIMIT).map_err(|why| failed("", why.into()))?;
+        Self::parse(path, text.as_str().map_err(|why| failed("", why.into()))?)
+    }
+
+    /// A vault's nightly profile. If the file is missing, the profile has no folders yet.
+    pub fn nightly(vault: &VaultFolder) -> Result<Self, ProfileError> {
+        let path = vault.nightly_profile();
+        if path.exists() { Self::load(&path) } else { Self::new(vault, Table::new()) }
+    }
+
+    /// Reads the `text` of the file at `path`. A mistake in a section shows only when that section is read.
+    pub fn parse(path: &Path, text: &str) -> Result<Self, ProfileError> {
+        let mut profile = Self { path: path.into(), text: text.into(), ..Self::default() };
+        let table = text
+            .parse::<Table>()
+            .map_err(|error| profile.invalid(error.span(), &format!("this is not valid TOML: {}", error.message())))?;
+        profile.table = respelled(table).map_err(|key| profile.mistake(None, &key, "is given twice"))?;
+        let string = |key: &str| match profile.table.get(key) {
+            Some(Value::String(text)) => Ok(Some(text.clone())),
+            Some(_) => Err(profile.mistake(None, key, "must be one quoted string")),
+            None => Ok(None),
+        };
+        Ok(Self {
+            before: string("before")?,
+            after: string("after")?,
+            metrics: string("metrics")?.map(|path| expanded(path.into())),
+            name: string("name")?.unwrap_or(path.file_stem().unwrap_or_default().to_string_lossy().into()),
+            ..profile
+        })
+    }
+
+    /// All keys, spelled as flags are.
+    #[must_use]
+    pub fn into_table(self) -> Table {
+        self.table
+    }
+
+    /// The sections, in the order in which they run. There is at least one.
+    pub fn sections(&self) -> Result<Vec<Section<'_>>, ProfileError> {
+        if self.table.contains_key("paths") && !self.table.contains_key("backup") {
+            return Err(self.mistake(None, "paths", "belongs under [backup]"));
+        }
+        let is_unknown = |key: &&String| !is_heading(key) && items(self.table.get(*key)).iter().any(Value::is_table);
+        if let Some(key) = self.table.keys().find(is_unknown) {
+            return Err(self.mistake(None, key, &format!("is none of {HEADINGS}")));
+        }
+        let mut sections = Vec::new();
+        let mut size = 0;
+        for kind in SECTIONS {
+            let name = kind.name();
+            for (number, value) in (1..).zip(items(self.table.get(name))) {
+                let not_a_table = || self.mistake(None, name, &format!("is a section: write [{name}]"));
+                let section = Section::new(self, StepId { kind, number }, value.as_table().ok_or_else(not_a_table)?);
+                size += section.size();
+                if sections.len() == SECTIONS_LIMIT || size > VALUES_LIMIT {
+                    let why = "it has too many sections or values: put long lists into files-from or exclude-file";
+                    return Err(self.invalid(None, why));
+                }
+                sections.push(section);
+            }
+        }
+        if sections.is_empty() { Err(self.invalid(None, &format!("it has none of {HEADINGS}"))) } else { Ok(sections) }
+    }
+
+    /// The speed limits of the first section. They also hold for the work that has no section.
+    pub fn speed(&self) -> Result<Speed, ProfileError> {
+        let first = &self.sections()?[0];
+        let limit = |key| first.one(key, speed_limit).map(|limit| limit.map(|size| size.0));
+        Ok(Speed { upload: limit("limit-upload")?, download: limit("limit-download")? })
+    }
+
+    /// Finds a key in the section of this step, or above the sections for `None`.
+    fn written(&self, step: Option<StepId>, key: &str) -> Option<WrittenKey> {
+        let top = DeTable::parse(&self.text).ok()?;
+        let mut table = top.get_ref();
+        if let Some(StepId { kind, number }) = step {
+            let (_, all) = table.iter().find(|(name, _)| as_flag(name.get_ref()) == kind.name())?;
+            table = all.get_ref().as_array().map_or(Some(all), |all| all.get(number - 1))?.get_ref().as_table()?;
+        }
+        let (name, value) = table.iter().find(|(name, _)| as_flag(name.get_ref()) == key)?;
+        Some(WrittenKey { spelling: name.get_ref().to_string(), span: name.span().start..value.span().end })
+    }
+
+    /// An error that names a key and its line.
+    fn mistake(&self, step: Option<StepId>, key: &str, why: &str) -> ProfileError {
+        let written = self.written(step, key).or_else(|| self.written(None, key));
+        let within = step.map(|step| format!("in [{}]: ", step.kind.name())).unwrap_or_default();
+        self.invalid(written.map(|it| it.span), &format!("{within}{} {why}", excerpt(key)))
+    }
+
+    fn invalid(&self, span: Option<Range<usize>>, why: &str) -> ProfileError {
+        ProfileError::Invalid(self.path.clone(), complaint(&self.text, span.map(|span| span.start), why))
+    }
+}
+
+/// Reads a limit in bytes a second.
+pub fn speed_limit(text: &str) -> Result<ByteSize, String> {
+    let size = ByteSize::speed(text).map_err(|error| error.to_string())?;
+    if size.0 < SPEED_MIN {
+        return Err(format!("with less than {} a second no node can be reached in time", ByteSize(SPEED_MIN)));
+    }
+    Ok(size)
+}
+
+fn is_heading(key: &str) -> bool {
+    SECTIONS.iter().any(|kind| kind.name() == key)
+}
+
+/// The items of a list. A single value counts as a list of one.
+fn items(value: Option<&Value>) -> &[Value] {
+    value.map_or(&[], |value| value.as_array().map_or(std::slice::from_ref(value), |all| all))
+}
+
+/// `Keep_Daily` and `--keep-daily` are `keep-daily`.
+fn as_flag(key: &str) -> String {
+    key.trim().trim_start_matches('-').to_lowercase().replace('_', "-")
+}
+
+/// Spells all keys as flags. The error is a key that is then there twice.
+fn respelled(table: Table) -> Result<Table, String> {
+    let mut flags = Table::new();
+    for (key, mut value) in table {
+        let values = match &mut value {
+            Value::Array(all) => &mut all[..],
+            one => std::slice::from_mut(one),
+        };
+        for section in values.iter_mut().filter_map(Value::as_table_mut) {
+            *section = respelled(std::mem::take(section))?;
+        }
+        if flags.insert(as_flag(&key), value).is_some() {
+            return Err(as_flag(&key));
+        }
+    }
+    Ok(flags)
+}

@@ -1,0 +1,142 @@
+//! Changes a vault's nightly profile. A key keeps its place and its spelling, and all comments stay.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use potluck_proto::durable;
+use potluck_proto::text::toml::set;
+use toml::{Table, Value};
+
+use super::{Profile, ProfileError, Section};
+use crate::human;
+use crate::nightly::{StepId, StepKind};
+use crate::session::VaultFolder;
+use crate::session::home::{DEFAULT_VAULT, expanded};
+
+const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, and keeps what else you write here: each key \
+under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work only on a locked machine.\n";
+
+const BACKUP: StepId = StepId { kind: StepKind::Backup, number: 1 };
+
+impl Profile {
+    /// A new nightly profile with these keys, for the vault's nightly device.
+    pub fn new(vault: &VaultFolder, mut keys: Table) -> Result<Self, ProfileError> {
+        keys.insert("home".into(), absolute(vault.nightly_home().path())?.into());
+        keys.insert("vault".into(), DEFAULT_VAULT.into());
+        if let Value::Table(backup) = keys.entry("backup").or_insert(Table::new().into()) {
+            backup.entry("paths").or_insert(Value::Array(Vec::new()));
+            backup.entry("exclude-path").or_insert(Value::Array(Vec::new()));
+            backup.entry("exclude-caches").or_insert(true.into());
+        }
+        Self::parse(&vault.nightly_profile(), &format!("{PREFACE}{keys}"))
+    }
+
+    /// The section that `join` and the page look after.
+    pub fn backup(&self) -> Result<Section<'_>, ProfileError> {
+        let by_hand = || self.invalid(None, "it has no single [backup], so it is changed by hand");
+        Ok(Section::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
+    }
+
+    /// A list of paths in that section.
+    pub fn paths(&self, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
+        self.backup()?.all(key, Section::path)
+    }
+
+    /// Replaces such a list. A path that stays keeps its spelling, such as `~/Photos`.
+    pub fn set_paths(&mut self, key: &'static str, paths: &[PathBuf]) -> Result<(), ProfileError> {
+        let old: Vec<String> = self.backup()?.all(key, str::parse)?;
+        let spellings = BTreeMap::from_iter(old.into_iter().map(|text| (expanded(PathBuf::from(&text)), text)));
+        let spelled = |path: &PathBuf| spellings.get(path).cloned().unwrap_or(path.to_string_lossy().into());
+        self.set_list(key, paths.iter().map(spelled).collect())
+    }
+
+    /// Replaces a list of strings in that section.
+    pub fn set_list(&mut self, key: &'static str, list: Vec<String>) -> Result<(), ProfileError> {
+        if self.backup()?.all(key, str::parse::<String>)? == list {
+            return Ok(());
+        }
+        // A list may have one part above the sections, and one in the section.
+        if self.written(Some(BACKUP), key).is_some() {
+            self.remove(None, key)?;
+        }
+        self.set((!self.table.contains_key(key)).then_some(BACKUP), key, &list.into())
+    }
+
+    /// Sets an option that all commands have. An empty text removes it.
+    pub fn set_option(&mut self, key: &str, text: &str) -> Result<(), ProfileError> {
+        let step = self.written(Some(BACKUP), key).map(|_| BACKUP);
+        if text.is_empty() { self.remove(step, key) } else { self.set(step, key, &text.into()) }
+    }
+
+    /// Lets the device in this folder make the backups.
+    pub fn point_at(&mut self, device: &VaultFolder) -> Result<(), ProfileError> {
+        self.set_option("home", &absolute(device.path().parent().unwrap_or(device.path()))?)?;
+        self.set_option("vault", device.name())
+    }
+
+    /// Leaves out those `unwanted` paths that lie inside the `folders`. Each is spelled as a backup meets it.
+    pub fn leave_out(&mut self, unwanted: &[PathBuf], folders: &[PathBuf]) -> Result<(), ProfileError> {
+        let mut inside = Vec::new();
+        for path in unwanted.iter().filter_map(|path| real(path)) {
+            inside.extend(folders.iter().filter_map(|folder| {
+                let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
+                (below != Path::new("")).then(|| folder.join(below))
+            }));
+        }
+        inside.sort();
+        inside.dedup_by(|inner, outer| inner.starts_with(outer));
+        let excluded = self.paths("exclude-path")?;
+        inside.retain(|path| !excluded.contains(path));
+        self.set_paths("exclude-path", &[excluded, inside].concat())
+    }
+
+    /// Replaces the file.
+    pub fn save(&self) -> Result<(), ProfileError> {
+        durable::replace(&self.path, self.text.as_bytes())
+            .map_err(|why| ProfileError::File(format!("cannot write {}", human::path(&self.path)), why.into()))
+    }
+
+    fn set(&mut self, step: Option<StepId>, key: &str, value: &Value) -> Result<(), ProfileError> {
+        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|it| it.spelling);
+        let key = self.written(step, key).map_or(key.into(), |it| it.spelling);
+        let text = set(&self.text, heading.as_deref(), &key, &value.to_string());
+        *self = Self::parse(&self.path, &text.map_err(|why| self.invalid(None, &why.to_string()))?)?;
+        Ok(())
+    }
+
+    fn remove(&mut self, step: Option<StepId>, key: &str) -> Result<(), ProfileError> {
+        let Some(written) = self.written(step, key) else { return Ok(()) };
+        let rest = &self.text[written.span.end..];
+        let text = [&self.text[..written.span.start], rest.strip_prefix('\n').unwrap_or(rest)].concat();
+        *self = Self::parse(&self.path, &text)?;
+        Ok(())
+    }
+}
+
+fn absolute(path: &Path) -> Result<String, ProfileError> {
+    let whole = std::path::absolute(path).map_err(|why| ProfileError::File(human::path(path), why.into()))?;
+    Ok(whole.to_string_lossy().into())
+}
+
+/// The path without links. Its last parts need not exist yet.
+fn real(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    path.canonicalize().ok().or_else(|| Some(real(path.parent()?)?.join(path.file_name()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_keeps_comments_places_and_spellings() {
+        let old = "# mine\nLimit_Upload = '1MB'\nPaths = '~/a'\n[Backup]\n--exclude_path = ['/b'] # private\n";
+        let mut profile = Profile::parse(Path::new("p"), old).unwrap();
+        for key in ["paths", "exclude-path"] {
+            profile.set_paths(key, &[profile.paths(key).unwrap(), vec!["/c".into()]].concat()).unwrap();
+        }
+        profile.set_option("limit-upload", "").unwrap();
+        let new = "# mine\nPaths = ['~/a', '/c']\n[Backup]\n--exclude_path = ['/b', '/c'] # private\n";
+        assert_eq!(profile.text.replace('"', "'"), new);
+    }
+}

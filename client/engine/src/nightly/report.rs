@@ -1,0 +1,157 @@
+//! What a run has done. The journal, the profile's records and its metrics are all written from this.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::plan::{self, Skip, StepFacts};
+use super::schedule::Patience;
+use super::{Done, Ending, Journal, News, Outcome, Profile, Record, StepId, StepKind, StuckStep, metrics};
+use crate::exit::ExitCode;
+use crate::session::VaultFolder;
+use crate::vault::gaps::Gap;
+
+const NO_KEY: &str = "Old backups are not looked after: this computer has no key that opens without a passphrase.";
+const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no [backup], or only a dry run.";
+
+/// One run. The front end runs the steps that are due, and tells it how each has ended.
+#[derive(Debug, Default)]
+pub struct RunReport {
+    /// The ids of its snapshots.
+    pub made: Vec<String>,
+    /// What they lack.
+    pub gaps: Vec<Gap>,
+    /// The errors that have ended steps. They may name files.
+    pub errors: Vec<(StepId, String)>,
+    /// Why no backup was made, as a sentence that names no file.
+    pub cause: Option<&'static str>,
+    /// No folder is chosen, so the profile has no work.
+    pub is_idle: bool,
+    done: Vec<Done>,
+    /// Why a step needs a person; `None` if it does not. The run has not shown either of a step that is not listed.
+    stuck: BTreeMap<StepKind, Option<String>>,
+    patience: Patience,
+}
+
+impl RunReport {
+    /// A run that may wait for `retry` in all, while too few nodes answer.
+    #[must_use]
+    pub fn new(retry: Duration) -> Self {
+        Self { patience: Patience::new(retry), ..Self::default() }
+    }
+
+    /// Begins a step that has work, if it may run.
+    pub fn begin(&mut self, kind: StepKind) -> Result<StepId, Skip> {
+        self.plan(kind, StepFacts { has_work: true, ..StepFacts::default() })
+    }
+
+    /// Begins a step, or notes why it is skipped.
+    pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, Skip> {
+        let decision = plan::decide(kind, facts, &self.done);
+        match decision {
+            Ok(()) => self.patience.begin_step(),
+            Err(Skip::NoWork) => self.note(kind, ExitCode::Success),
+            Err(Skip::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(NO_KEY.into())),
+            Err(_) => {}
+        }
+        decision.map(|()| StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
+    }
+
+    /// How long to wait before the step is tried again; `None` if this ending stands.
+    pub fn retry(&mut self, ending: &Ending) -> Option<Duration> {
+        self.patience.pause_after(ending.code)
+    }
+
+    /// Ends a step. Nobody has asked for a recode, so one that lacks nodes is only put off, and does not count.
+    pub fn end(&mut self, done: Done) {
+        if !done.step.kind.decides_outcome() {
+            self.note(done.step.kind, done.ending.code);
+        }
+        if (done.step.kind, done.ending.code) != (StepKind::Recode, ExitCode::Unavailable) {
+            self.done.push(done);
+        }
+    }
+
+    /// Notes whether a step needs a person. Unlike [`Self::end`], it changes neither the exit code nor the plan.
+    pub fn note(&mut self, kind: StepKind, code: ExitCode) {
+        let why = format!("The nightly step '{}' has failed: {}.", kind.name(), code.meaning());
+        match code {
+            ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
+            ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
+            _ => _ = self.stuck.insert(kind, Some(why)),
+        }
+    }
+
+    /// The steps so far.
+    #[must_use]
+    pub fn done(&self) -> &[Done] {
+        &self.done
+    }
+
+    /// Whether every step has done its work.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.done.iter().all(|done| done.ending.is_finished)
+    }
+
+    /// The worst code of any step.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        self.done.iter().map(|done| done.ending.code).max().unwrap_or(ExitCode::Success)
+    }
+
+    /// How the backups have gone. If folders are chosen, only a snapshot makes a success.
+    #[must_use]
+    pub fn outcome(&self) -> Outcome {
+        let lacks_snapshot = self.made.is_empty() && self.exit() != ExitCode::Interrupted;
+        match Outcome::of(&self.done) {
+            Outcome::Done | Outcome::PutOff if lacks_snapshot && self.is_idle => Outcome::Nothing,
+            Outcome::Done | Outcome::PutOff if lacks_snapshot => Outcome::Failed,
+            outcome => outcome,
+        }
+    }
+
+    /// Writes the profile's metrics, and its record in the vault of each of its `backups`. Returns what has failed.
+    #[must_use]
+    pub fn write(
+        &self,
+        profile: &Profile,
+        backups: &[Option<VaultFolder>],
+        is_scheduled: bool,
+        now_ms: u64,
+    ) -> Vec<String> {
+        let news = News::Met { done: &self.done, is_scheduled, errors: &self.errors };
+        let mut failures = Record::update_all(&profile.path, backups, news, now_ms);
+        if let Some(path) = &profile.metrics
+            && let Err(error) = metrics::write(path, &profile.name, &self.done, &self.gaps, now_ms / 1000)
+        {
+            failures.push(format!("cannot write {}: {error}", path.display()));
+        }
+        failures
+    }
+
+    /// Ends the run that the agent has begun in its journal.
+    pub fn enter_outcome(&self, journal: &mut Journal, now_ms: u64) {
+        let outcome = self.outcome();
+        journal.end(outcome, self.done.iter().map(|done| done.ending.left_out).sum(), now_ms);
+        if let Some(run) = journal.runs.last_mut().filter(|_| outcome == Outcome::Failed) {
+            run.cause = Some(self.cause.unwrap_or(NO_SNAPSHOT).into());
+        }
+        if outcome.is_good() || outcome == Outcome::Partial {
+            journal.note_gaps(self.gaps.iter().cloned().collect(), now_ms);
+        }
+        self.enter_stuck_steps(journal, now_ms);
+    }
+
+    /// Updates the journal's steps that need a person, and returns whether they have changed.
+    pub fn enter_stuck_steps(&self, journal: &mut Journal, now_ms: u64) -> bool {
+        let old = journal.stuck.clone();
+        for (&step, why) in &self.stuck {
+            let since_ms = old.iter().find(|it| it.step == step).map_or(now_ms, |it| it.since_ms);
+            journal.stuck.retain(|it| it.step != step);
+            journal.stuck.extend(why.clone().map(|why| StuckStep { step, why, since_ms }));
+        }
+        journal.has_failed_step = !journal.stuck.is_empty();
+        journal.revision += 1;
+        journal.stuck != old
+    }
+}

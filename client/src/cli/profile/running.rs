@@ -1,0 +1,176 @@
+//! Carries out the steps that the engine's plan calls due. `potluck run`, the agent and `join` all come here.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use potluck_engine::nightly::{
+    Done, Ending, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
+};
+
+use super::recovering;
+use super::step::{Step, Task, backup_vaults, cause};
+use crate::cli::context::Context;
+use crate::cli::mount::staged::has_leftovers;
+use crate::cli::options::Options;
+use crate::cli::{exit_code, failure, signalled};
+use crate::machine::scheduled::had_nightly;
+use crate::{ExitCode, human};
+
+const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
+
+/// One run of the profile at `path`.
+pub(in crate::cli) struct ProfileRun<'a> {
+    pub(in crate::cli) context: &'a Context<'a>,
+    pub(in crate::cli) path: &'a Path,
+    /// The agent has started it. It goes on after an interruption, so that is no failure.
+    pub(in crate::cli) is_agents: bool,
+    pub(in crate::cli) retry: Duration,
+    pub(in crate::cli) disk_gone: &'a [PathBuf],
+}
+
+impl ProfileRun<'_> {
+    /// Runs all steps but the housekeeping, and prints their errors.
+    pub(in crate::cli) async fn run(&self) -> RunReport {
+        let mut report = RunReport::new(self.retry);
+        // This comes first, as it adds folders to the profile.
+        Box::pin(recovering::carry_on(self.context, self.path, self.is_agents, &mut report)).await;
+        if let Err(error) = Box::pin(self.run_profile(&mut report)).await {
+            self.give_up(error, Duration::ZERO, &mut report);
+        }
+        report
+    }
+
+    async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
+        let Context { screen, options, environment, .. } = self.context;
+        let nightly = nightly_vault(self.path);
+        let profile = match &nightly {
+            // A profile that has vanished is a failure. One that was never written has no folders yet.
+            Some((_, vault)) if self.is_agents && !had_nightly(vault) => Profile::nightly(vault)?,
+            _ => Profile::load(self.path)?,
+        };
+        let steps = Step::all(&profile, options)?;
+        report.is_idle = self.is_agents && profile.backup().is_ok_and(|backup| !backup.has_files());
+        let is_idle = report.is_idle;
+        let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
+        if let (Ok(_), Some(command)) =
+            (report.plan(StepKind::Before, facts(profile.before.is_some())), &profile.before)
+        {
+            self.prepare(command, report);
+        }
+        for kind in
+            [StepKind::Flush, StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check, StepKind::Recode]
+        {
+            let wanted = self.steps_of(kind, &steps).await;
+            let why = match report.plan(kind, facts(!wanted.is_empty())) {
+                Ok(_) => {
+                    self.run_steps(wanted, report).await;
+                    continue;
+                }
+                Err(Skip::LackedRoom) => "some files had no room, so no snapshot is forgotten",
+                Err(Skip::BackupFailed) => "a backup failed, so no snapshot is forgotten or pruned",
+                Err(_) => continue,
+            };
+            screen.warn(format!("{} is skipped: {why}", kind.name()));
+        }
+        let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
+        let is_put_off = self.is_agents && report.exit() == ExitCode::Interrupted;
+        if has_begun && !is_put_off {
+            // Every job that `schedule` and `join` print retries.
+            let is_scheduled = !self.retry.is_zero() || nightly.is_some();
+            let failures = report.write(&profile, &backup_vaults(&steps, screen), is_scheduled, (environment.clock)());
+            failures.iter().for_each(|why| screen.warn(why));
+        }
+        if let (Ok(_), Some(command)) = (report.plan(StepKind::After, facts(profile.after.is_some())), &profile.after) {
+            self.clean_up(command, report);
+        }
+        Ok(())
+    }
+
+    /// The steps of one kind that the profile's `sections` call for.
+    async fn steps_of(&self, kind: StepKind, sections: &[Step]) -> Vec<Step> {
+        let screen = self.context.screen;
+        let mut steps = Vec::from_iter(sections.iter().filter(|step| step.kind == kind).cloned());
+        if kind == StepKind::Flush {
+            let mut seen = Vec::new();
+            for section in sections {
+                let Some(vault) = section.vault(screen).filter(|vault| !seen.contains(vault)) else { continue };
+                if has_leftovers(screen, &vault).await {
+                    let options = Options { vault: Some(vault.name().into()), ..section.options.clone() };
+                    steps.push(Step { kind, options, task: Task::Flush });
+                }
+                seen.push(vault);
+            }
+        } else if kind == StepKind::Recode {
+            let warn = |why: &_| screen.warn(format!("cannot tell whether older data has a spare copy: {why}"));
+            if let Ok(Some((home, vault))) = to_spread(self.path).inspect_err(warn) {
+                let mut options = sections[0].options.clone();
+                options.home = Some(home.path().into());
+                options.vault = Some(vault.name().into());
+                steps.push(Step { kind, options, task: Task::Recode });
+            }
+        }
+        steps
+    }
+
+    /// Runs each step, and again while it waits for nodes.
+    async fn run_steps(&self, steps: Vec<Step>, report: &mut RunReport) {
+        let screen = self.context.screen;
+        for mut step in steps {
+            let Ok(id) = report.begin(step.kind) else { return };
+            if let Task::Backup(backup) = &mut step.task {
+                backup.disk_gone.extend_from_slice(self.disk_gone);
+                backup.setup = recovering::setup(self.path, screen);
+            }
+            // Carry on even if standard output is closed.
+            let _ = screen.remark(format!("== {id}"));
+            let begun = Instant::now();
+            let ending = loop {
+                let ending = step.clone().run(report, screen).await.unwrap_or_else(|error| {
+                    report.errors.push((id, failure::text(&error)));
+                    report.cause = (id.kind == StepKind::Backup).then(|| cause(&error)).or(report.cause);
+                    Ending::of_error(exit_code(Err(error), screen))
+                });
+                let Some(pause) = report.retry(&ending) else { break ending };
+                screen.warn(format!("trying again in {}", human::span(pause)));
+                if tokio::time::timeout(pause, signalled()).await.is_ok() {
+                    break Ending::of_error(ExitCode::Interrupted);
+                }
+            };
+            report.end(Done { step: id, ending, took: begun.elapsed() });
+        }
+    }
+
+    fn prepare(&self, command: &str, report: &mut RunReport) {
+        let begun = Instant::now();
+        let error = match shell(command, ExitCode::Success) {
+            Ok(status) if status.success() => return,
+            Ok(status) => anyhow::anyhow!("the command before the run failed ({status}): nothing was done"),
+            Err(error) => error,
+        };
+        self.give_up(error, begun.elapsed(), report);
+    }
+
+    fn give_up(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
+        let ending = Ending::of_error(exit_code(Err(error), self.context.screen));
+        report.cause.get_or_insert(UNUSABLE);
+        report.end(Done { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
+    }
+
+    fn clean_up(&self, command: &str, report: &mut RunReport) {
+        // A command such as `[ $POTLUCK_EXIT_CODE != 0 ] && mail` fails on every good night. So only the shell's own
+        // codes count: 126 and 127 say that it cannot run a program.
+        let ended = shell(command, report.exit()).map(|status| match status.code() {
+            Some(126 | 127) => ExitCode::Missing,
+            _ => ExitCode::Success,
+        });
+        report.note(StepKind::After, exit_code(ended, self.context.screen));
+    }
+}
+
+fn shell(command: &str, code: ExitCode) -> anyhow::Result<ExitStatus> {
+    let mut shell = crate::os::shell(command);
+    shell.env("POTLUCK_EXIT_CODE", code.to_string());
+    tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
+}
