@@ -4,7 +4,5 @@
 //! so that it can be stopped, gives its memory back, and takes nothing with it if it crashes. The rules are in
 //! [`potluck_engine::nightly`].
 
-mod copying;
-pub(crate) mod gateway;
 pub(crate) mod resident;
 mod worker;

@@ -34,11 +34,12 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use futures_util::FutureExt;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture, Shared};
 
 use self::context::Context;
 use self::failure::Failure;
@@ -491,12 +492,7 @@ async fn unless_interrupted<'a>(
     let work: LocalBoxFuture<'a, _> = Box::pin(work);
     let signal = async {
         if Hosted::current().is_none() {
-            // It listens from now on, and not only when its task first runs.
-            let mut interrupted = os::interrupted().boxed();
-            if (&mut interrupted).now_or_never().is_some() {
-                return;
-            }
-            tokio::spawn(end_at_a_prompt(interrupted, remains.into()));
+            tokio::spawn(end_at_a_prompt(remains.into()));
         }
         signalled().await;
     };
@@ -510,8 +506,8 @@ async fn unless_interrupted<'a>(
     }
 }
 
-async fn end_at_a_prompt(interrupted: impl Future, remains: String) {
-    interrupted.await;
+async fn end_at_a_prompt(remains: String) {
+    signalled().await;
     // The command may be on its way to a question. Otherwise it ends by itself, and this task with it.
     while !terminal::prompt::is_waiting() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -520,12 +516,13 @@ async fn end_at_a_prompt(interrupted: impl Future, remains: String) {
     std::process::exit(ExitCode::Interrupted.number().into());
 }
 
-/// Returns at Ctrl-C or SIGTERM.
+/// Returns at Ctrl-C or SIGTERM, and at once from then on. So a signal between two steps stops the second.
 async fn signalled() {
+    static SIGNAL: LazyLock<Shared<BoxFuture<'static, ()>>> = LazyLock::new(|| os::interrupted().boxed().shared());
     if let Some(hosted) = Hosted::current() {
         return hosted.interrupted().await;
     }
-    os::interrupted().await;
+    SIGNAL.clone().await;
 }
 
 #[cfg(test)]

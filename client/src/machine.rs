@@ -13,6 +13,7 @@ pub(crate) mod copies;
 #[cfg(feature = "embedded")]
 pub(crate) mod elevation;
 mod error;
+pub(crate) mod gateway;
 #[cfg(feature = "embedded")]
 pub(crate) mod host;
 pub(crate) mod job;

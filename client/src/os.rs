@@ -11,9 +11,9 @@ pub(crate) use potluck_engine::os::{NameBytes, names};
 use potluck_proto::os::Termination;
 
 pub(crate) use self::system::{
-    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, end_with_parent, enter,
-    exit_of_mount, has_terminal, identity, is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access,
-    may_write, point, pointed, roots, runs_with, shell, shows_colour, try_lock_readable, unbuffered, user_id,
+    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, enter, exit_of_mount,
+    has_terminal, identity, is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access, may_write, point,
+    pointed, roots, runs_with, shell, shows_colour, try_lock_readable, unbuffered, user_id,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -83,7 +83,7 @@ case_a_pause_stops_a_running_backup_which_then_goes_on() {
     head -c 30M /dev/urandom >Photos/film
     potluck agent now
     eventually logs 'has read'
-    same "$(ionice -p "$(pgrep -P "$(pid)")")" idle
+    same "$(ionice -p "$(pgrep -P "$(pid)" -f "agent work")")" idle
     potluck pause
     eventually logs 'put off.*is paused'
     same "$(cat keys/.node/pause)" "$(cat keys/.agent/pause)"
@@ -119,6 +119,25 @@ case_it_reads_a_profile_as_run_does_and_no_step_fails_in_silence() {
     profile "passphrase-file = '$here/phrase'" "${listed[@]}"
     potluck agent work
     is_stuck housekeeping
+}
+
+case_no_work_outlives_the_agent_or_a_request_to_stop() {
+    founds --lock --no-backup
+    backup=('[backup]' "paths = '$here/Photos'")
+    # The signal comes between two steps.
+    profile "after = 'kill \$PPID'" "${backup[@]}"
+    potluck agent work
+    has 1
+    ends 1 logs 'sample back'
+    profile "before = 'trap \"\" TERM; echo \$\$ >$here/hook; exec sleep 100'" "${backup[@]}"
+    for signal in TERM KILL; do
+        rm -f hook
+        potluck agent now
+        eventually test -s hook
+        agent=$(pid)
+        kill -$signal "$agent"
+        eventually test ! -e "/proc/$(<hook)/exe" -a ! -e "/proc/$agent/exe"
+    done
 }
 
 case_a_failure_is_told_once_in_every_way_and_nothing_is_deleted() {

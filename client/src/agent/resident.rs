@@ -5,17 +5,18 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use jiff::tz::TimeZone;
-use potluck_engine::agent::{AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
+use potluck_engine::agent::Told;
+use potluck_engine::nightly::{AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, awaits_friends};
 use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
+use tokio::task::JoinHandle;
 
-use super::copying::Copying;
-use super::gateway::Gateway;
-use super::worker::Worker;
+use super::worker::{Worker, WorkerExit};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::{Activity, Report};
-use crate::machine::{line, now_ms, power};
+use crate::machine::{copies, line, now_ms, power};
 use crate::page::Page;
 use crate::session::{Home, VaultFolder};
 
@@ -33,13 +34,19 @@ const SENSE_INTERVAL: Duration = Duration::from_secs(10);
 const HASTE: Duration = Duration::from_secs(3);
 const GRACE: Duration = Duration::from_secs(60);
 
-/// How long a run may show no progress, and how long a look may take.
+/// How long each worker may show no progress.
 const WORK_DEADLINE: Duration = Duration::from_secs(20 * 3600);
 const LOOK_DEADLINE: Duration = Duration::from_secs(600);
+const COPY_DEADLINE: Duration = Duration::from_secs(6 * 3600);
 
-/// The rest after a worker that could not note its work, as on a full disk. A look would repeat its notices.
-const WORK_REST_MS: u64 = 900_000;
-const LOOK_REST_MS: u64 = 12 * 3_600_000;
+/// The rest of a worker that could not note its work, as on a full disk. A look would repeat its notices.
+const WORK_REST: Duration = Duration::from_secs(900);
+const LOOK_REST: Duration = Duration::from_secs(12 * 3600);
+const COPY_REST: Duration = Duration::from_secs(3600);
+const GATEWAY_REST: Duration = Duration::from_secs(15);
+
+/// The time between two searches for a copy's disk.
+const DISK_SEARCH_MS: u64 = 10_000;
 
 /// The time between two looks for new members, while some data has no spare copy.
 const FRIENDS_MS: u64 = 120_000;
@@ -66,17 +73,15 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         for keeper in keepers.values_mut() {
             keeper.tick(&folder, program, is_ending).await;
         }
-        let has_workers = keepers
-            .values()
-            .any(|keeper| keeper.work.is_some() || keeper.look.is_some() || keeper.copying.worker.is_some());
+        let has_workers = keepers.values().any(|it| it.work.runs() || it.look.runs() || it.copy.runs());
         let is_busy = page.is_open() || has_workers;
         let may_renew = !is_busy && version().is_some() && !folder.awaits_visitor();
         let is_outdated = may_renew && version() != own_version;
-        for Keeper { gateway, vault, .. } in keepers.values_mut() {
-            gateway.tick(vault, program, is_ending || is_outdated).await;
+        for keeper in keepers.values_mut() {
+            keeper.tick_gateway(program, is_ending || is_outdated).await;
         }
-        let serves = keepers.values().any(|keeper| keeper.gateway.process.is_some());
-        let has_duties = keepers.values().any(|keeper| keeper.settings.is_some() || keeper.gateway.wanted.is_some());
+        let serves = keepers.values().any(|keeper| keeper.gateway.runs());
+        let has_duties = keepers.values().any(|keeper| keeper.settings.is_some() || keeper.served.is_some());
         let is_needless = !is_busy && !serves && page.is_forsaken() && !has_duties && !is_for_house;
         if (is_ending && !has_workers && !serves) || is_needless {
             return Ok(true);
@@ -106,21 +111,21 @@ fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
     tracing::debug!(%error, "the agent cannot renew itself now");
 }
 
-/// Looks after one vault.
+/// Supervises the workers of one vault.
 struct Keeper {
     vault: VaultFolder,
-    /// The last that could be read. A slip in the file must not stop the backups.
+    /// The last that could be read. A slip in a file must not stop the backups or the gateway.
     settings: Option<Settings>,
-    work: Option<Worker>,
-    /// A person has asked for that work, during the pause with this end. Only another pause stops it.
+    served: Option<potluck_gateway::Settings>,
+    work: Worker,
+    look: Worker,
+    copy: Worker,
+    gateway: Worker,
+    /// A person has asked for the work, during the pause with this end. Only another pause stops it.
     asked_during: Option<u64>,
-    look: Option<Worker>,
-    gateway: Gateway,
-    copying: Copying,
-    /// When the last work began, and the times before which no work and no look begins.
-    begun_ms: u64,
-    work_from_ms: u64,
-    look_from_ms: u64,
+    /// A share may hang, so another thread searches for the copies' disks, and only one at a time.
+    disk_search: Option<JoinHandle<bool>>,
+    disk_search_ms: u64,
     /// When it last asked itself whether to look for new members.
     friends_ms: u64,
     sensed: Option<(Instant, Circumstances)>,
@@ -129,103 +134,102 @@ struct Keeper {
 
 impl Keeper {
     fn new(vault: VaultFolder) -> Self {
-        let (settings, work, asked_during, look, gateway, sensed, shown) = Default::default();
         Self {
             vault,
-            settings,
-            work,
-            asked_during,
-            look,
-            gateway,
-            copying: Copying::default(),
-            begun_ms: 0,
-            work_from_ms: 0,
-            look_from_ms: 0,
+            settings: None,
+            served: None,
+            work: Worker::new("work", WORK_DEADLINE, WORK_REST),
+            look: Worker::new("look", LOOK_DEADLINE, LOOK_REST),
+            copy: Worker::new("copy", COPY_DEADLINE, COPY_REST),
+            gateway: Worker::new("serve", Duration::MAX, GATEWAY_REST),
+            asked_during: None,
+            disk_search: None,
+            disk_search_ms: 0,
             friends_ms: now_ms(),
-            sensed,
-            shown,
+            sensed: None,
+            shown: Default::default(),
         }
     }
 
     async fn tick(&mut self, folder: &AgentFolder, program: &Path, is_ending: bool) {
-        self.reap().await;
+        self.look.reap().await;
+        self.copy.reap().await;
+        if let Some(exit) = self.work.reap().await {
+            self.work.is_resting = !self.note_exit(exit);
+        }
         self.settings = match Settings::read(&self.vault) {
             Ok(settings) => settings.filter(|it| it.enabled),
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
         let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
-            return self
-                .work
-                .iter_mut()
-                .chain(&mut self.look)
-                .chain(&mut self.copying.worker)
-                .for_each(|worker| worker.stop(HASTE));
+            return [&mut self.work, &mut self.look, &mut self.copy].into_iter().for_each(|worker| worker.stop(HASTE));
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let is_recovering = Recovery::is_pending(&self.vault);
         let next = |mut how: Circumstances| {
             how.is_recovering = is_recovering;
+            how.spreadable_ms = told.spreadable_ms;
             Next::at(now_ms, &TimeZone::system(), &settings, &journal, how)
         };
-        // A rest that ends too late comes from a clock that was set back.
-        let has_rested = |from_ms: u64| !(now_ms..=now_ms + LOOK_REST_MS).contains(&from_ms);
-        let may_spread = told
-            .spreadable_ms
-            .is_some_and(|ms| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms));
-        let is_due = (may_spread || next(Circumstances::default()).due_ms <= now_ms) && has_rested(self.work_from_ms);
-        let mut how = if is_due || self.work.is_some() || self.copying.is_wanted() {
-            self.sense().await
-        } else {
-            Circumstances::default()
-        };
+        let is_due = next(Circumstances::default()).due_ms <= now_ms && self.work.has_rested();
+        let is_copy_due = self.is_copy_due(now_ms);
+        let needs_line = is_due || is_copy_due || self.work.runs() || self.copy.runs();
+        let mut how = if needs_line { self.sense().await } else { Circumstances::default() };
         how.paused_until_ms = folder.paused_until_ms();
         let hold = next(how).hold;
-        if let Some(work) = &mut self.work {
-            match (hold, self.asked_during) {
-                _ if work.stalled() > WORK_DEADLINE => work.stop(Duration::ZERO),
-                (Some(Hold::Paused), asked) if asked != Some(how.paused_until_ms) => work.stop(HASTE),
-                (Some(hold), None) => work.stop(if hold == Hold::Metered { HASTE } else { GRACE }),
-                _ => {}
-            }
-        } else {
+        if !self.work.runs() {
             self.asked_during = folder.take_request(&self.vault).then_some(how.paused_until_ms);
-            if self.asked_during.is_some() || (is_due && hold.is_none()) {
-                (self.begun_ms, self.work_from_ms) = (now_ms, now_ms + WORK_REST_MS);
-                self.work = self.start(program, "work");
-            }
+            self.work.is_resting &= self.asked_during.is_none();
         }
-        // A backup has the line to itself, and gives its new data to the copies anyway.
-        let may_copy = hold.is_none() && self.work.is_none() && !is_recovering;
-        self.copying.tick((&self.vault, program), may_copy, now_ms);
-        let progress = self.work.as_ref().and_then(Worker::progress);
-        self.show(
-            folder,
-            &settings,
-            Activity {
-                working: self.work.is_some(),
-                begun_ms: self.begun_ms,
-                progress,
-                waits_for: hold.filter(|_| is_due),
-            },
-        );
-        let mut awaits_friends = false;
-        if now_ms.abs_diff(self.friends_ms) >= FRIENDS_MS {
-            (self.friends_ms, awaits_friends) =
-                (now_ms, told.spreadable_ms.is_none() && potluck_engine::nightly::awaits_friends(&self.vault));
-        }
-        match &mut self.look {
-            Some(look) if look.stalled() > LOOK_DEADLINE => look.stop(HASTE),
-            None if has_rested(self.look_from_ms) && (awaits_friends || told.is_look_due(&journal, now_ms)) => {
-                (self.look, self.look_from_ms) = (self.start(program, "look"), now_ms + LOOK_REST_MS);
-            }
+        match (hold, self.asked_during) {
+            (Some(Hold::Paused), asked) if asked != Some(how.paused_until_ms) => self.work.stop(HASTE),
+            (Some(hold), None) => self.work.stop(if hold == Hold::Metered { HASTE } else { GRACE }),
+            (_, asked) if is_due || asked.is_some() => self.work.start(program, &self.vault),
             _ => {}
+        }
+        // A backup has the line to itself, and gives its new data to the copies anyway. A copy goes on where it was.
+        if hold.is_some() || self.work.runs() || is_recovering {
+            self.copy.stop(Duration::ZERO);
+        } else if is_copy_due {
+            self.copy.start(program, &self.vault);
+        }
+        let working = self.work.runs();
+        let progress = self.work.progress().filter(|_| working);
+        let activity = Activity { working, begun_ms: self.work.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
+        self.show(folder, &settings, activity);
+        let mut is_look_due = told.is_look_due(&journal, now_ms);
+        if now_ms.abs_diff(self.friends_ms) >= FRIENDS_MS {
+            self.friends_ms = now_ms;
+            is_look_due |= told.spreadable_ms.is_none() && awaits_friends(&self.vault);
+        }
+        if is_look_due {
+            self.look.start(program, &self.vault);
         }
     }
 
-    fn start(&self, program: &Path, verb: &str) -> Option<Worker> {
-        Worker::start(program, verb, &self.vault)
-            .inspect_err(|error| tracing::error!(%error, verb, "cannot start"))
-            .ok()
+    async fn tick_gateway(&mut self, program: &Path, must_end: bool) {
+        let wanted = potluck_gateway::Settings::read(&self.vault).unwrap_or_else(|_| self.served.clone());
+        if must_end || wanted != self.served {
+            self.gateway.stop(HASTE);
+            self.gateway.is_resting = false;
+            self.served = wanted;
+        }
+        self.gateway.reap().await;
+        if !must_end && self.served.is_some() {
+            self.gateway.start(program, &self.vault);
+        }
+    }
+
+    /// Whether a search has just found the disk of a copy that is due.
+    fn is_copy_due(&mut self, now_ms: u64) -> bool {
+        let may_search = self.disk_search.is_none() && !self.copy.runs() && self.copy.has_rested();
+        if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_MS {
+            let vault = self.vault.clone();
+            self.disk_search = Some(tokio::task::spawn_blocking(move || !copies::due(&vault, now_ms).is_empty()));
+            self.disk_search_ms = now_ms;
+        }
+        let ended = self.disk_search.take_if(|search| search.is_finished());
+        matches!(ended.and_then(FutureExt::now_or_never), Some(Ok(true)))
     }
 
     async fn sense(&mut self) -> Circumstances {
@@ -237,34 +241,21 @@ impl Keeper {
         self.sensed.insert((Instant::now(), how)).1
     }
 
-    async fn reap(&mut self) {
-        self.copying.reap(&self.vault).await;
-        if let Some(look) = &mut self.look
-            && let Some((status, said)) = look.ended().await
-        {
-            self.look = None;
-            if status.success() { self.look_from_ms = 0 } else { tracing::warn!(%status, ?said, "a look has failed") }
+    /// Adds to the journal what a run could not note itself. Returns whether the journal may time the next run.
+    fn note_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
+        let mut journal = Journal::read(&self.vault);
+        if journal.runs.last().is_none_or(|run| run.begun_ms < self.work.begun_ms) {
+            return was_stopped;
         }
-        let Some(work) = &mut self.work else { return };
-        let Some((status, mut said)) = work.ended().await else { return };
-        let (mut journal, was_stopped) =
-            (Journal::read(&self.vault), work.is_stopping() && work.stalled() <= WORK_DEADLINE);
-        if let Some(progress) = work.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
+        if let Some(progress) = self.work.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
             journal.chores.note_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
         }
-        self.work = None;
-        if journal.runs.last().is_none_or(|run| run.begun_ms < self.begun_ms) && !was_stopped {
-            return tracing::warn!(%status, ?said, "a run has not begun");
-        }
         journal.end(if was_stopped { Outcome::PutOff } else { Outcome::Failed }, 0, now_ms());
-        said.extend(status.code().is_none().then(|| format!("It was ended by {status}.")));
-        journal.detail(said.into_iter().filter(|_| !was_stopped));
-        match journal.write(&self.vault) {
-            // Somebody else has interrupted it.
-            Ok(()) if !was_stopped && journal.runs.last().is_some_and(|run| run.outcome == Outcome::PutOff) => {}
-            Ok(()) => self.work_from_ms = 0,
-            Err(error) => tracing::error!(%error, "a run cannot be noted"),
-        }
+        let signal = status.code().is_none().then(|| format!("It was ended by {status}."));
+        journal.detail(self.work.said.iter().cloned().chain(signal).filter(|_| !was_stopped));
+        let written = journal.write(&self.vault).inspect_err(|error| tracing::error!(%error, "a run cannot be noted"));
+        // A run that somebody else has interrupted would be due again at once.
+        written.is_ok() && (was_stopped || journal.runs.last().is_some_and(|run| run.outcome != Outcome::PutOff))
     }
 
     /// Writes what has changed.

@@ -1,4 +1,4 @@
-//! A process of this program that works for the agent, at low priority.
+//! The processes of this program that work for the agent. All are started, stopped and rested by the same rules.
 
 use std::io;
 use std::path::Path;
@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::machine::agent::{options, usable};
+use crate::machine::now_ms;
 use crate::os::Group;
 use crate::session::VaultFolder;
 
@@ -30,58 +31,107 @@ struct Heard {
     said: Vec<String>,
 }
 
-pub(super) struct Worker {
+struct Process {
     group: Group,
-    heard: Arc<Mutex<Heard>>,
     listener: JoinHandle<()>,
-    begun: Instant,
     /// When it is killed, once it has been asked to stop.
     kill_at: Option<Instant>,
 }
 
+/// One duty for one vault, with at most one process at a time.
+#[derive(Default)]
+pub(super) struct Worker {
+    verb: &'static str,
+    /// How long it may show no progress.
+    deadline: Duration,
+    /// The least time between two starts, while it `is_resting`.
+    rest: Duration,
+    pub(super) is_resting: bool,
+    pub(super) begun_ms: u64,
+    process: Option<Process>,
+    heard: Arc<Mutex<Heard>>,
+    /// What the last process has complained of.
+    pub(super) said: Vec<String>,
+}
+
+pub(super) struct WorkerExit {
+    pub(super) status: ExitStatus,
+    pub(super) was_stopped: bool,
+}
+
 impl Worker {
-    pub(super) fn start(program: &Path, verb: &str, vault: &VaultFolder) -> io::Result<Self> {
+    pub(super) fn new(verb: &'static str, deadline: Duration, rest: Duration) -> Self {
+        Self { verb, deadline, rest, ..Self::default() }
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        self.process.is_some()
+    }
+
+    pub(super) fn has_rested(&self) -> bool {
+        !self.is_resting || Duration::from_millis(now_ms().abs_diff(self.begun_ms)) >= self.rest
+    }
+
+    /// It does nothing while a process runs, or during a rest.
+    pub(super) fn start(&mut self, program: &Path, vault: &VaultFolder) {
+        if self.runs() || !self.has_rested() {
+            return;
+        }
+        self.begun_ms = now_ms();
+        self.is_resting = true;
+        self.heard = Arc::new(Mutex::new(Heard { moved: Some(running_time()), ..Heard::default() }));
+        let started = self.spawn(program, vault);
+        self.process = started.inspect_err(|error| tracing::error!(%error, verb = self.verb, "cannot start")).ok();
+    }
+
+    fn spawn(&self, program: &Path, vault: &VaultFolder) -> io::Result<Process> {
         let mut group = Group::start(&usable(program), |command| {
-            command.args(options(vault)).args(["agent", verb]).kill_on_drop(true);
+            command.args(options(vault)).args(["agent", self.verb]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
-        let heard = Arc::<Mutex<Heard>>::default();
-        let listener =
-            tokio::spawn(listen(group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?, heard.clone()));
-        Ok(Self { group, heard, listener, begun: running_time(), kill_at: None })
+        let pipe = group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Process { group, listener: tokio::spawn(listen(pipe, self.heard.clone())), kill_at: None })
     }
 
     pub(super) fn progress(&self) -> Option<Value> {
         self.heard.lock().progress.clone()
     }
 
-    /// For how long it has shown no progress.
-    pub(super) fn stalled(&self) -> Duration {
-        running_time() - self.heard.lock().moved.unwrap_or(self.begun)
-    }
-
-    pub(super) fn is_stopping(&self) -> bool {
-        self.kill_at.is_some()
-    }
-
     /// Lets it store what it has read, for at most so long.
     pub(super) fn stop(&mut self, grace: Duration) {
-        if !self.is_stopping() {
-            self.group.ask_to_stop();
+        let Some(process) = &mut self.process else { return };
+        if process.kill_at.is_none() {
+            process.group.ask_to_stop();
         }
-        self.kill_at = self.kill_at.into_iter().chain([running_time() + grace]).min();
+        process.kill_at = process.kill_at.into_iter().chain([running_time() + grace]).min();
     }
 
-    /// How it has ended and what it has complained of, once it has.
-    pub(super) async fn ended(&mut self) -> Option<(ExitStatus, Vec<String>)> {
-        if self.kill_at.is_some_and(|at| at <= running_time()) {
-            self.group.kill();
+    /// Kills a process that is overdue. Once it has ended, this says how. After a failure the worker rests.
+    pub(super) async fn reap(&mut self) -> Option<WorkerExit> {
+        let process = self.process.as_mut()?;
+        let is_stalled = self.heard.lock().moved.is_some_and(|at| running_time() - at > self.deadline);
+        if is_stalled || process.kill_at.is_some_and(|at| at <= running_time()) {
+            process.group.kill();
         }
-        let status = self.group.leader.try_wait().ok()??;
+        let status = process.group.leader.try_wait().ok()??;
+        let was_stopped = process.kill_at.is_some();
         // A command of the user's may have left a process that keeps the pipe open.
-        let _ = tokio::time::timeout(Duration::from_secs(1), &mut self.listener).await;
-        self.listener.abort();
-        Some((status, std::mem::take(&mut self.heard.lock().said)))
+        let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.listener).await;
+        process.listener.abort();
+        if status.success() && !was_stopped {
+            process.group.release();
+        } else {
+            process.group.kill();
+        }
+        self.process = None;
+        self.is_resting = !status.success() && !was_stopped;
+        let said = std::mem::take(&mut self.heard.lock().said);
+        // A worker that fails for days is logged once.
+        if self.is_resting && (said.is_empty() || said != self.said) {
+            tracing::warn!(verb = self.verb, %status, ?said, "a worker has failed");
+        }
+        self.said = said;
+        Some(WorkerExit { status, was_stopped })
     }
 }
 

@@ -146,12 +146,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
         Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
-        Some(AgentCommand::Copy) => {
-            if super::Hosted::current().is_none() {
-                super::os::end_with_parent();
-            }
-            Box::pin(super::upkeep::copy::update_chosen(context)).await?;
-        }
+        Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_chosen(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context, None)).await?))?,
         #[cfg(feature = "embedded")]

@@ -27,7 +27,7 @@ impl Hosted {
         Arc::new(Self { environment: Box::new(environment), out, err, interrupt: Notify::new() })
     }
 
-    /// Does what Ctrl-C does. Call it at most once: a backup ends the whole process at a second one.
+    /// Does what Ctrl-C does.
     pub fn interrupt(&self) {
         self.interrupt.notify_one();
     }
@@ -42,6 +42,8 @@ impl Hosted {
 
     pub(super) async fn interrupted(&self) {
         self.interrupt.notified().await;
+        // The next listener hears it too.
+        self.interrupt();
     }
 }
 

@@ -17,7 +17,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::{open, signalled};
-use crate::agent::gateway::Presence;
+use crate::machine::gateway::Presence;
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
 use crate::{ExitCode, human};
@@ -138,7 +138,6 @@ pub(super) async fn run(context: &Context<'_>, mut args: Serve) -> anyhow::Resul
 
 /// Runs the gateway that the agent was given.
 pub(super) async fn as_saved(context: &Context<'_>) -> anyhow::Result<()> {
-    super::os::end_with_parent();
     let vault = context.folder()?;
     let presence = Presence::of(&vault)?;
     serve(context, &Settings::read(&vault)?.context("the agent has no gateway to run")?, || presence.show()).await

@@ -66,13 +66,6 @@ pub(crate) fn leave_terminal() {
     let _ = rustix::process::setsid();
 }
 
-/// Has Linux send SIGTERM when the parent process ends.
-pub(crate) fn end_with_parent() {
-    // This fails only for a signal that does not exist.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_parent_process_death_signal(Some(Signal::TERM));
-}
-
 /// Other users can see the code among a browser's arguments, and might be quicker. Linux says whose a socket is.
 /// Root counts too, as some SSH servers make their tunnels as root.
 pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
@@ -143,20 +136,32 @@ pub(crate) fn runs_with(pid: u32, words: &str) -> bool {
     String::from_utf8_lossy(&line).replace('\0', " ").contains(words)
 }
 
-/// A process at low priority, with all that it starts.
+/// A process at low priority, with all that it starts. They end when this is dropped, or when its owner dies.
 pub(crate) struct Group {
     pub(crate) leader: Child,
+    /// A shell that ends the group once its standard input is closed. That works even if the leader hangs.
+    watchdog: Child,
 }
 
 impl Group {
     pub(crate) fn start(program: &Path, arrange: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
+        let mut watchdog = tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 3; kill -9 0"));
+        let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+        let group = watchdog.id().ok_or(io::ErrorKind::NotFound)? as i32;
         let spawn = |politely: &[&str]| {
             let mut command = tokio::process::Command::new(politely[0]);
-            arrange(command.args(&politely[1..]).arg(program).process_group(0));
+            arrange(command.args(&politely[1..]).arg(program).process_group(group));
             command.spawn()
         };
         // Only Linux has ionice.
-        Ok(Self { leader: spawn(&["ionice", "-t", "-c3", "nice", "-n10"]).or_else(|_| spawn(&["nice", "-n10"]))? })
+        let leader = spawn(&["ionice", "-t", "-c3", "nice", "-n10"]).or_else(|_| spawn(&["nice", "-n10"]))?;
+        Ok(Self { leader, watchdog })
+    }
+
+    /// Spares what the leader has left in the background, such as a server that a user's command has started again.
+    pub(crate) fn release(&mut self) {
+        // This fails only if the watchdog has ended.
+        let _ = self.watchdog.start_kill();
     }
 
     pub(crate) fn ask_to_stop(&self) {
@@ -169,7 +174,8 @@ impl Group {
 
     fn signal(&self, signal: Signal) {
         // This fails only if the group has ended.
-        let _ = self.leader.id().and_then(|id| Pid::from_raw(id as i32)).map(|group| kill_process_group(group, signal));
+        let _ =
+            self.watchdog.id().and_then(|id| Pid::from_raw(id as i32)).map(|group| kill_process_group(group, signal));
     }
 }
 

@@ -54,9 +54,6 @@ pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
     Ok(stream.as_handle().try_clone_to_owned()?.into())
 }
 
-/// The parent's [`Group`] sees to that.
-pub(crate) fn end_with_parent() {}
-
 /// Only administrators can see the arguments of another user's browser.
 pub(crate) fn is_own_user(_: SocketAddr, _: u16) -> bool {
     true
@@ -140,6 +137,9 @@ impl Group {
         // One that does not listen yet is killed after its grace.
         let _ = self.leader.id().map(Termination::ask);
     }
+
+    /// No process can leave a job.
+    pub(crate) fn release(&mut self) {}
 
     pub(crate) fn kill(&mut self) {
         // The job alone would let it end with 0.

@@ -59,6 +59,8 @@ pub struct Circumstances {
     pub is_battery_low: bool,
     /// A lost computer's files are on their way. That keeps to no hours.
     pub is_recovering: bool,
+    /// Since when data without a spare copy could have one, as friends have joined.
+    pub spreadable_ms: Option<u64>,
 }
 
 /// Why the agent does not work now, even if work is due.
@@ -122,7 +124,9 @@ impl Next {
             // The milliseconds serve as jitter, because other members wait for the same machines.
             last_ms + delay + delay * (last_ms % 1000) / 4000
         };
+        let is_news = |ms: u64| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms);
         let due_ms = match outcome {
+            _ if how.spreadable_ms.is_some_and(is_news) => now_ms,
             // The clock was set back.
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
             Outcome::PutOff => last_ms,

@@ -293,6 +293,8 @@ async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
     stop.store(true, Ordering::Relaxed);
     warn("stopping after the data read so far is stored; the next backup resumes there. Ctrl-C again quits at once");
     tokio::time::sleep(SIGNAL_DEBOUNCE).await;
-    signalled().await;
-    std::process::exit(ExitCode::Interrupted.number().into());
+    if process::Hosted::current().is_none() {
+        crate::os::interrupted().await;
+        std::process::exit(ExitCode::Interrupted.number().into());
+    }
 }
