@@ -161,7 +161,7 @@ pub(super) async fn run_by_hand(
             report.note(StepKind::Housekeeping, ExitCode::Success);
         }
         let mut journal = Journal::read(&vault);
-        if report.enter_stuck_steps(&mut journal, (context.environment.clock)()) {
+        if report.enter_findings(&mut journal, (context.environment.clock)()) {
             journal.write(&vault).unwrap_or_else(|why| screen.warn(why));
         }
     }

@@ -21,6 +21,9 @@ const SUFFIX: &str = ".toml";
 /// Most characters of an error that are kept.
 const WHY_LIMIT: usize = 600;
 
+const UNREACHED: &str = "too few machines answered";
+const INTERRUPTED: &str = "it was interrupted";
+
 /// One profile's backups into one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
@@ -41,6 +44,14 @@ pub struct Failure {
     pub ended_ms: u64,
     /// The reason, as a part of a sentence.
     pub why: String,
+}
+
+impl Failure {
+    /// Whether a later run may go well without a person's help.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        [UNREACHED, INTERRUPTED, ExitCode::Busy.meaning()].contains(&self.why.as_str())
+    }
 }
 
 /// What has happened to a profile.
@@ -150,9 +161,10 @@ fn why_not(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<
         // The snapshot's gaps say what had no room.
         Some((ending, _)) if ending.went_well() || (ending.lacks_room() && !ending.lacks_root) => return None,
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
-        Some((_, ExitCode::Unavailable)) => "too few machines answered".into(),
+        Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
         None if done.iter().any(|done| done.step.kind == StepKind::Before) => "the command before it failed".into(),
-        None | Some((_, ExitCode::Interrupted)) => "it was interrupted".into(),
+        None | Some((_, ExitCode::Interrupted)) => INTERRUPTED.into(),
+        Some((_, ExitCode::Busy)) => ExitCode::Busy.meaning().into(),
         Some((_, code)) => match error {
             Some((_, text)) => text.trim_end_matches('.').chars().take(WHY_LIMIT).collect(),
             None => code.meaning().into(),

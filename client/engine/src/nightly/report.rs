@@ -136,22 +136,23 @@ impl RunReport {
         if let Some(run) = journal.runs.last_mut().filter(|_| outcome == Outcome::Failed) {
             run.cause = Some(self.cause.unwrap_or(NO_SNAPSHOT).into());
         }
-        if outcome.is_good() || outcome == Outcome::Partial {
-            journal.note_gaps(self.gaps.iter().cloned().collect(), now_ms);
-        }
-        self.enter_stuck_steps(journal, now_ms);
+        self.enter_findings(journal, now_ms);
     }
 
-    /// Updates the journal's steps that need a person, and returns whether they have changed.
-    pub fn enter_stuck_steps(&self, journal: &mut Journal, now_ms: u64) -> bool {
-        let old = journal.stuck.clone();
+    /// Updates the journal's gaps and stuck steps, and returns whether they have changed.
+    pub fn enter_findings(&self, journal: &mut Journal, now_ms: u64) -> bool {
+        let old = journal.clone();
+        if self.outcome().is_good() || self.outcome() == Outcome::Partial {
+            journal.note_gaps(self.gaps.iter().cloned().collect(), now_ms);
+        }
+
         for (&step, why) in &self.stuck {
-            let since_ms = old.iter().find(|it| it.step == step).map_or(now_ms, |it| it.since_ms);
+            let since_ms = old.stuck.iter().find(|it| it.step == step).map_or(now_ms, |it| it.since_ms);
             journal.stuck.retain(|it| it.step != step);
             journal.stuck.extend(why.clone().map(|why| StuckStep { step, why, since_ms }));
         }
         journal.has_failed_step = !journal.stuck.is_empty();
         journal.revision += 1;
-        journal.stuck != old
+        journal.stuck != old.stuck || journal.gaps != old.gaps
     }
 }

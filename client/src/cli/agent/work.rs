@@ -64,7 +64,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         journal.detail([format!("Old backups were not looked after: {why}.")]);
     }
     report.note(StepKind::Housekeeping, ended.unwrap_or_else(|why| why.exit()));
-    report.enter_stuck_steps(&mut journal, clock());
+    report.enter_findings(&mut journal, clock());
     Ok(journal.write(&vault)?)
 }
 
