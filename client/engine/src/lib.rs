@@ -23,6 +23,8 @@ pub mod archive;
 #[doc(hidden)]
 pub mod cluster;
 #[doc(hidden)]
+pub mod computers;
+#[doc(hidden)]
 pub mod copy;
 #[doc(hidden)]
 pub mod dates;

@@ -305,7 +305,7 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
     );
     let old = match (thin, has_passphrase) {
         (true, false) => "are thinned out ('potluck agent set')",
-        (false, false) => "all stay, until 'potluck agent set --thin on'",
+        (false, false) => "all stay, until 'potluck agent set --thin on' or a notice",
         (_, true) => "all stay, as the night's key may not delete",
     };
     table.fact("old backups", old);

@@ -13,7 +13,7 @@ use super::job;
 use super::os::Login;
 use super::waiting::{FOR_AGENT, patiently};
 use crate::machine::agent_folder::{AgentFolder, LOG, Running};
-use crate::session::{Home, VaultFolder};
+use crate::session::{Choices, Home, VaultFolder};
 
 /// The agent of one folder of vaults.
 pub(crate) struct OwnAgent {
@@ -44,6 +44,10 @@ pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> 
     if journal.since_ms == 0 {
         journal.since_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
+    }
+    // Thinning that was switched off here must not go on from another computer.
+    if Settings::read(vault).ok().flatten().is_some_and(|old| old.thin != settings.thin) {
+        Choices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
     }
     settings.write(vault).map_err(step(FAILED))?;
     let mut told = Told::read(vault);

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use potluck::vault::commit::{Commit, RootPointer};
-use potluck::vault::entry::Entry;
+use potluck::vault::entry::{Entry, Kind};
 use potluck::vault::gaps::Gaps;
 use potluck::vault::keyfile;
 use potluck::vault::keys::{VaultKeys, VaultSecret};
@@ -11,6 +11,8 @@ use potluck::vault::path;
 use potluck::vault::pointer::StripeRef;
 use potluck::vault::roster::{Bearer, Roster};
 use potluck::vault::sheet::RecoverySheet;
+use potluck_engine::computers::{Note, Wish};
+use potluck_engine::vault::setup::Setup;
 use potluck_proto::id::StripeId;
 
 static KEYS: LazyLock<(VaultSecret, VaultKeys)> = LazyLock::new(|| {
@@ -25,6 +27,7 @@ pub fn run(data: &[u8]) {
         let _ = entry.check();
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
+    let _ = Note::of(&Entry::inline(Kind::File, data.to_vec()));
     let _ = Commit::decode(data, container);
     let state = [b"potstate", data].concat();
     let _ = potluck_engine::copy::Saved::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());
@@ -41,5 +44,9 @@ pub fn run(data: &[u8]) {
     if let Ok(text) = std::str::from_utf8(data) {
         let _ = text.parse::<RecoverySheet>();
         let _ = VaultSecret::from_words(text);
+        let mut setup = Setup::default();
+        setup.agent = Some(text.into());
+        setup.choices = Some(text.into());
+        let _ = Wish::of(&setup);
     }
 }

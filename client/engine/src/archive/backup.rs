@@ -37,6 +37,7 @@ use crate::session::{
 };
 use crate::vault::gaps::Gaps;
 use crate::vault::seal::ZSTD_LEVEL;
+use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
 
 /// Settings of a backup.
@@ -141,6 +142,7 @@ impl<'a> Backup<'a> {
     #[doc(hidden)]
     #[must_use]
     pub fn describing(self, setup: Option<Bytes>) -> Self {
+        let setup = setup.map(|record| Setup::with_selection(record, &self.source.paths, &self.options.tags));
         Self { setup, ..self }
     }
 

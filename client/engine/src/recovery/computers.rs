@@ -31,6 +31,8 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
     Setup {
         home: home.map(|home| as_stored(&home).to_string_lossy().into_owned()).unwrap_or_default(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
+        selection: None,
+        prunes: vault.prunes_unasked().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
         choices: text("choices.json"),
         profile: text("nightly.toml"),

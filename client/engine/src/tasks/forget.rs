@@ -149,7 +149,7 @@ type Sorted<'k> = Vec<(&'k ListedSnapshot, Vec<&'static str>)>;
 
 /// Applies the policy to each group, and also returns the number of groups. A snapshot dated in the future would
 /// displace all others, so the rules ignore it and it can be forgotten only by id.
-pub(super) fn sorted_out<'k>(
+fn sorted_out<'k>(
     kept: &[&'k ListedSnapshot],
     policy: &Policy,
     group_by: &[GroupBy],

@@ -3,6 +3,7 @@
 //! The record is an attribute of the snapshot's first folder. Layout: FORMAT.md, "A computer's set-up".
 
 use bytes::Bytes;
+use potluck_proto::encoding::Encoder;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ENTRY_LIMIT, Entry};
@@ -24,6 +25,12 @@ pub struct Setup {
     pub home: String,
     /// The ids of the computer's devices.
     pub devices: Vec<String>,
+    /// The id of the paths and tags that the schedule has backed up. A backup with others has only inherited the record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selection: Option<String>,
+    /// Whether the computer may prune without a passphrase.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prunes: Option<bool>,
     /// The text of `agent.toml`.
     pub agent: Option<String>,
     /// The text of `choices.json`.
@@ -47,6 +54,12 @@ impl Setup {
         }
     }
 
+    /// A record that also says which paths and tags it was made for.
+    pub(crate) fn with_selection(record: Bytes, paths: &[Bytes], tags: &[String]) -> Bytes {
+        let selection = Some(selection_id(paths, tags));
+        serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
+    }
+
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
         entry.other.iter().find(|(tag, _)| *tag == TAG_SETUP).map(|(_, record)| record)
     }
@@ -64,6 +77,15 @@ impl Setup {
             entry.other.sort_by_key(|(tag, _)| *tag);
         }
     }
+}
+
+/// The id of a snapshot's paths and tags.
+pub(crate) fn selection_id(paths: &[Bytes], tags: &[String]) -> String {
+    let mut encoder = Encoder::new();
+    encoder.varint(paths.len() as u64);
+    paths.iter().for_each(|path| _ = encoder.bytes(path));
+    tags.iter().for_each(|tag| _ = encoder.bytes(tag.as_bytes()));
+    blake3::hash(encoder.as_slice()).to_hex()[..32].into()
 }
 
 #[cfg(test)]

@@ -17,8 +17,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
 use crate::dates::time_of_day;
 use crate::machine::agent::{entrust, refuse_timer, settings};
-use crate::session::VaultFolder;
 use crate::session::home::expanded;
+use crate::session::{Choices, VaultFolder};
 use crate::tasks::housekeeping::Keep;
 use crate::{ExitCode, human};
 
@@ -115,6 +115,10 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     } else {
         save(context, &vault, &new)?
     }
+    // Thinning that is off by default can be refused too.
+    if let Some(thin) = args.thin {
+        Choices::change(&vault, |choices| choices.keeps_all = !thin)?;
+    }
     if screen.json {
         let mut object = json!(new);
         object["notify"] = json!(new.notify.channels());
@@ -129,10 +133,12 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     table.fact(
         "keeps",
         match new.thin {
-            false => format!("everything. With --thin on: {rule}"),
+            false if Choices::of(&vault).keeps_all => format!("everything. With --thin on: {rule}"),
+            false => format!("everything, unless another of your computers gives notice. With --thin on: {rule}"),
             true if vault.needs_passphrase()? == Some(true) => {
-                "everything, as its key may not delete: see 'potluck vault lock'".into()
+                "everything, as its key may not delete, unless another of your computers thins: see 'potluck vault lock'".into()
             }
+            true if !vault.prunes_unasked()? => format!("at least {rule}. A computer that may prune does the thinning"),
             true => rule,
         },
     );

@@ -201,6 +201,8 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     let state = list_state(context, &session).await?;
     let (name, screen) = (&revoke.name, context.screen);
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::SWEEP);
+    let keeps_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
     if !is_known && unlisted.lost > 0 {
         screen.warn(format!("the list of devices cannot be read: check that {name:?} is spelt as when it was let in"));
@@ -224,6 +226,11 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
             "{name} may not use the vault any more. It may still have the data that it read before."
         ))?;
         screen.remark(if has_new_keys { "What is stored from now on has new keys." } else { KEYS_STAY })?;
+        if keeps_backups {
+            screen.remark(
+                "No agent thins out its backups from now on. 'potluck forget' removes those that you do not need.",
+            )?;
+        }
     }
     session.close().await;
     Ok(ExitCode::Success)

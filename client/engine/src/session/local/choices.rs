@@ -26,6 +26,9 @@ pub struct Choices {
     pub rotating: BTreeSet<String>,
     /// Whether the other members are told when this vault's backups stop. `None` if that was not chosen here.
     pub tells_club: Option<bool>,
+    /// `--thin off` was given here, so no other computer thins out this one's backups either.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_all: bool,
 }
 
 impl Choices {

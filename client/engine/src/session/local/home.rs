@@ -605,6 +605,11 @@ impl VaultFolder {
         is_vault_folder(|file| above.join(file).is_file()).then_some(above)
     }
 
+    /// The owner's folder for its nightly device, and otherwise this one.
+    pub(crate) fn owners_or_own(&self) -> Self {
+        Self { path: self.of_computer().into(), ..self.clone() }
+    }
+
     /// The folder of what this computer's devices of the vault share.
     pub(in crate::session) fn of_computer(&self) -> &Path {
         self.owners().unwrap_or(&self.path)

@@ -218,6 +218,11 @@ pub struct Differences<'r> {
 }
 
 impl Differences<'_> {
+    /// See [`tree::Diff::has_moved`].
+    pub(crate) fn has_moved(&self) -> bool {
+        self.diff.has_moved()
+    }
+
     /// See [`Scan::skip`]. The skipped keys are omitted from both states.
     pub fn skip(&mut self) -> Option<tree::Skipped> {
         self.diff.skip()

@@ -60,7 +60,8 @@ impl VaultFolder {
     }
 
     /// Whether this device may prune, and needs no passphrase for that.
-    pub(crate) fn prunes_unasked(&self) -> Result<bool, SessionError> {
+    #[doc(hidden)]
+    pub fn prunes_unasked(&self) -> Result<bool, SessionError> {
         let may = self.wordless_cert()?.is_none_or(|cert| cert.rights().contains(Rights::SWEEP));
         Ok(may && self.needs_passphrase()? == Some(false))
     }

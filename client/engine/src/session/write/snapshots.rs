@@ -154,7 +154,7 @@ impl Session {
 
     /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
     /// `skip`, unreadable parts of the tree.
-    pub(in crate::session) async fn list_records<T>(
+    pub(crate) async fn list_records<T>(
         &self,
         state: &State,
         prefix: &'static str,
@@ -370,7 +370,7 @@ impl Writer {
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
-    pub(in crate::session) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
+    pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
         let (keys, is_guest) = (self.session.inner.keys.clone(), self.session.is_guest());
         if !is_guest {
             changes.extend(tombstones::following(&self.upload, &keys, &self.joined.snapshots, &changes).await?);

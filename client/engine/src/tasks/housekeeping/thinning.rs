@@ -1,173 +1,149 @@
-//! Decides which old snapshots go.
-//!
-//! The calendar's rule proposes them. One stays all the same while it has the last version of a file that vanished less
-//! than 90 days ago, or the last quiet version of a file whose last version is in doubt.
+//! Thins out the backups of all computers: it gathers what the policy needs, and carries its answer out in one commit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use jiff::tz::TimeZone;
 
-use bytes::Bytes;
-use potluck_proto::id::DeviceId;
-
-use super::losses::has_vanished;
-use super::{DAY_MS, Keep};
-use crate::session::{Choices, ListedSnapshot, Reader, Session, SessionError, State};
+use super::policy::{KnownBackup, ThinningTerms, thins_itself};
+use super::versions::{LastVersions, Thinned};
+use super::{Adoption, Chores, Housekeeping, WARNING_DAYS};
+use crate::computers::facts::{BackupFacts, series_of};
+use crate::computers::notes::Notes;
+use crate::computers::{self, DAY_MS, Keep};
+use crate::human;
+use crate::session::{ListedSnapshot, SessionError, State, is_loss};
 use crate::tasks::TaskError;
-use crate::tasks::forget::{GroupBy, sorted_out};
-use crate::tasks::retention::Policy;
-use crate::vault::attributes::Attributes;
-use crate::vault::gaps::GapKind;
-use crate::vault::snapshot::PRESENT_FILES;
 
-/// How long a vanished file stays. The further day is for a clock that is a little wrong.
-pub(super) const VANISHED_MS: u64 = 91 * DAY_MS;
-
-/// Snapshots stay at least so long, and at most one in so many goes in a day. A wrong rule then shows before it has
-/// taken much, and thinning never looks like a thief's work.
-const YOUNG_MS: u64 = 2 * DAY_MS;
-const GENTLY: usize = 5;
-
-/// Most series that are remembered besides the present ones.
-const FORMER_SERIES: usize = 32;
-
-/// Snapshots of one kind are a series.
-fn kind(
-    ListedSnapshot { by, snapshot, .. }: &ListedSnapshot,
-) -> (Option<DeviceId>, Option<DeviceId>, &[Bytes], &[String]) {
-    (*by, snapshot.device, &snapshot.paths, &snapshot.tags)
+/// The vault as one round of thinning finds it.
+struct SettledVault {
+    state: State,
+    all: Vec<ListedSnapshot>,
+    notes: Notes,
 }
 
-/// The id of the last snapshot of each series that the agent has `made`, in this run or an `earlier` one. A series ends
-/// when the list of folders changes, and its vanished files must still go after their 90 days.
-pub(super) fn series(all: &[ListedSnapshot], made: &[String], earlier: &[String]) -> Vec<String> {
-    let mut kinds = BTreeSet::new();
-    let listed = made.iter().chain(earlier).filter_map(|id| all.iter().find(|kept| kept.id == *id));
-    let each = listed.filter(|kept| kinds.insert(kind(kept)));
-    each.take(made.len() + FORMER_SERIES).map(|kept| kept.id.clone()).collect()
-}
-
-pub(super) struct Thinning<'a> {
-    pub(super) session: &'a Session,
-    pub(super) state: &'a State,
-    pub(super) keep: Keep,
-    /// The times of the snapshots that a notice has promised.
-    pub(super) promised: Vec<u64>,
-    /// Room is short, and the member knows that vanished files go early.
-    pub(super) needs_room: bool,
-}
-
-/// The result of [`Thinning::plan`].
-#[derive(Default)]
-pub(super) struct Thinned {
-    pub(super) gone: Vec<Bytes>,
-    /// Some snapshot has nothing but vanished files to keep it.
-    pub(super) has_vanished_files: bool,
-}
-
-impl Thinning<'_> {
-    /// Only snapshots of these [`series`] go, and those of the present files. This run has `made` some of them.
-    pub(super) async fn plan(
+impl Housekeeping<'_> {
+    /// Also takes a snapshot of the present files, if they have changed. The `failure` to read another computer's
+    /// backups keeps only those.
+    pub(super) async fn thin(
         &self,
-        all: &[ListedSnapshot],
-        series: &[String],
-        made: &[String],
-    ) -> Result<Thinned, TaskError> {
-        let (now_ms, present) = (self.session.now_ms(), [Bytes::from(PRESENT_FILES)]);
-        // Later backups of a former list of folders are a person's own.
-        let end_ms = |last: &ListedSnapshot| if made.contains(&last.id) { u64::MAX } else { last.snapshot.time_ms };
-        let lasts = all.iter().filter(|kept| series.contains(&kept.id));
-        let mut ends = BTreeMap::from_iter(lasts.map(|last| (kind(last), end_ms(last))));
-        ends.insert((None, Some(self.session.device()), &present, &[]), u64::MAX);
-        let is_own = |kept| ends.get(&kind(kept)).is_some_and(|end_ms| kept.snapshot.time_ms <= *end_ms);
-        let own = Vec::from_iter(all.iter().filter(|kept| kept.snapshot.complete && is_own(kept)));
-        let Keep { days, weeks, months, years } = self.keep;
-        let [keep_daily, keep_weekly, keep_monthly, keep_yearly] =
-            [days, weeks, months, years].map(|count| Some(count.into()));
-        let policy =
-            Policy { keep_last: Some(1), keep_daily, keep_weekly, keep_monthly, keep_yearly, ..Policy::default() };
-        let (sorted, _) = sorted_out(&own, &policy, &[GroupBy::Host, GroupBy::Paths, GroupBy::Tags], now_ms)?;
-        let proposed = BTreeSet::from_iter(sorted.iter().filter(|(_, why)| why.is_empty()).map(|(kept, _)| &kept.key));
-        let (choices, mut thinned) = (Choices::of(self.session.folder()), Thinned::default());
-        for (at, kept) in own.iter().enumerate().filter(|(_, kept)| proposed.contains(&kept.key)) {
-            let follows = |it: &&ListedSnapshot| kind(it) == kind(kept) && !it.snapshot.is_ahead(now_ms);
-            let later = Vec::from_iter(own[at + 1..].iter().copied().filter(follows));
-            let Some(next) = later.first().filter(|_| thinned.gone.len() < own.len() / GENTLY) else { continue };
-            if now_ms.saturating_sub(kept.snapshot.time_ms) <= YOUNG_MS
-                || self.promised.contains(&kept.snapshot.time_ms)
-                || self.has_last_quiet_version(kept, next, &later).await?
-            {
-                continue;
-            }
-            if self.is_recent(next) && self.has_last_version(kept, next, &choices).await? {
-                thinned.has_vanished_files = true;
-                if !self.needs_room {
+        keep: Keep,
+        chores: &mut Chores,
+        is_crowded: bool,
+        failure: &mut Option<TaskError>,
+    ) -> Result<Option<String>, TaskError> {
+        let session = self.session;
+        let now_ms = session.now_ms();
+        let mut writer = session.writer().await?;
+        let state = writer.settle().await?.with_catalog();
+        let vault =
+            SettledVault { all: session.snapshots(&state).await?, notes: Notes::read(session, &state).await?, state };
+        let SettledVault { state, all, notes } = &vault;
+        let mut computers = computers::list_by(session, state, all, notes).await?;
+        let longest = computers.iter().filter(|it| it.thins()).map(|it| it.wish.keep).fold(keep, Keep::longer);
+        computers.retain(|it| it.is_this || !thins_itself(it, now_ms));
+        let losses = [notes.losses(&notes.devices()), chores.shrunk.clone()].concat();
+        let needs_room = is_crowded && chores.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.begun_ms);
+        let mut adoptions = Vec::new();
+        let mut gone = Vec::new();
+        let mut said = Vec::new();
+        for computer in &computers {
+            let terms = ThinningTerms {
+                computer,
+                keep: if computer.is_this { keep } else { longest },
+                series: notes.series(&computer.devices),
+                announced_ms: notes.announced_ms(&computer.devices),
+                losses: &losses,
+                needs_room,
+                now_ms,
+                zone: TimeZone::system(),
+            };
+            let mut thinned = match self.plan(&vault, &terms, chores, &mut adoptions).await {
+                Err(why) if !computer.is_this => {
+                    *failure = Some(why.into());
                     continue;
                 }
+                thinned => thinned?,
+            };
+            if computer.is_this {
+                let is_at_stake = is_crowded && (thinned.has_vanished_files || chores.crowded_ms.is_some());
+                chores.crowded_ms = is_at_stake.then(|| chores.crowded_ms.unwrap_or(self.begun_ms));
+                chores.warned_ms.take_if(|_| !is_at_stake);
             }
-            thinned.gone.push(kept.key.clone());
+            said.extend(sentence(&terms, &thinned));
+            gone.append(&mut thinned.gone);
         }
-        Ok(thinned)
+        chores.adoptions = adoptions;
+        if self.keep_present_files(&mut writer, state, all).await? {
+            said.push("Took a snapshot of the present files.".into());
+        }
+        if !said.is_empty() {
+            writer.forget(gone).await?;
+            writer.commit().await?;
+        }
+        chores.thinned_ms = self.begun_ms;
+        Ok((!said.is_empty()).then(|| said.join(" ")))
     }
 
-    fn reader(&self, kept: &ListedSnapshot) -> Reader {
-        self.session.reader(&self.state.at(&kept.snapshot))
-    }
-
-    /// Whether the files that this snapshot is the first to lack must still be kept.
-    fn is_recent(&self, kept: &ListedSnapshot) -> bool {
-        let now_ms = self.session.now_ms();
-        now_ms.saturating_sub(kept.snapshot.made_ms(now_ms)) < VANISHED_MS
-    }
-
-    async fn has_last_version(
+    /// The backups of one computer that go today. It joins the `adoptions` if more wait for the notice.
+    async fn plan(
         &self,
-        kept: &ListedSnapshot,
-        next: &ListedSnapshot,
-        choices: &Choices,
-    ) -> Result<bool, SessionError> {
-        let (older, newer) = (self.reader(kept), self.reader(next));
-        let mut differences = older.differences(&newer);
-        while let Some(difference) = differences.next().await? {
-            let rotates = kept.snapshot.is_of_present_files() && choices.rotates(&difference.key);
-            if !rotates && has_vanished(self.session, (&older, &newer), &difference).await? {
-                return Ok(true);
-            }
+        vault: &SettledVault,
+        terms: &ThinningTerms<'_>,
+        chores: &Chores,
+        adoptions: &mut Vec<Adoption>,
+    ) -> Result<Thinned, SessionError> {
+        let proposal = terms.propose(&self.backups(vault, terms, chores).await?);
+        if let Some(device) = terms.computer.devices.first().filter(|_| proposal.awaits_notice) {
+            let device = device.to_string();
+            let known = chores.adoptions.iter().find(|it| it.device == device);
+            adoptions.push(Adoption {
+                name: terms.computer.name.clone(),
+                found_ms: known.map_or(self.begun_ms, |it| it.found_ms),
+                told_ms: terms.announced_ms.or(known.and_then(|it| it.told_ms)),
+                device,
+            });
         }
-        Ok(false)
+        LastVersions { session: self.session, state: &vault.state }.spare(&proposal).await
     }
 
-    async fn has_last_quiet_version(
+    /// The complete snapshots of one computer. A series that a computer has noted is its own, even under a former key.
+    async fn backups<'v>(
         &self,
-        kept: &ListedSnapshot,
-        next: &ListedSnapshot,
-        later: &[&ListedSnapshot],
-    ) -> Result<bool, SessionError> {
-        let gaps = self.session.recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
-        // A version in doubt may also stand in for a file that was not read.
-        if gaps.all().iter().all(|gap| gap.kind != GapKind::Changed && gap.stand_ins == 0) {
-            return Ok(false);
-        }
-        let (older, newer) = (self.reader(kept), self.reader(next));
-        let mut differences = older.differences(&newer);
-        while let Some(difference) = differences.next().await? {
-            if let (Some(old), Some(new)) = (&difference.left, &difference.right)
-                && (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true))
-                && self.ends_in_doubt(&difference.key, later).await?
-            {
-                return Ok(true);
+        vault: &'v SettledVault,
+        terms: &ThinningTerms<'_>,
+        chores: &Chores,
+    ) -> Result<Vec<KnownBackup<'v>>, SessionError> {
+        let session = self.session;
+        let computer = terms.computer;
+        let table = session.cluster().members().table();
+        let noted_by_any = vault.notes.series(&vault.notes.devices());
+        let mut backups = Vec::new();
+        for listed in vault.all.iter().filter(|listed| listed.snapshot.complete) {
+            let series = series_of(listed);
+            let is_noted = terms.series.contains_key(&series);
+            if !is_noted && (noted_by_any.contains_key(&series) || !computer.has_signed(listed)) {
+                continue;
             }
+            let is_suspect = listed.by.is_some_and(|by| table.distrusts(session.vault_id(), by));
+            // Only another computer's guest has wishes that nothing else records.
+            let needs_wish = !computer.is_this && listed.by.is_some();
+            let mut wish = None;
+            if !is_suspect && (needs_wish || !is_noted) {
+                wish = match BackupFacts::read(session, &vault.state, listed).await {
+                    Err(why) if is_loss(&why) && !needs_wish => None,
+                    facts => facts?.map(|facts| facts.wish),
+                };
+            }
+            backups.push(KnownBackup { listed, wish, seen_ms: chores.sightings.seen_ms(listed), is_suspect });
         }
-        Ok(false)
+        Ok(backups)
     }
+}
 
-    /// Whether a file's last version in a series is in doubt, and is still there or has vanished recently.
-    async fn ends_in_doubt(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<bool, SessionError> {
-        for kept in series.iter().rev() {
-            match self.reader(kept).get(key).await? {
-                Some(last) => return Ok(Attributes::doubt(&last).is_some()),
-                None if self.is_recent(kept) => {}
-                None => break,
-            }
-        }
-        Ok(false)
-    }
+fn sentence(terms: &ThinningTerms<'_>, thinned: &Thinned) -> Option<String> {
+    let count = human::count(thinned.gone.len() as u64, "old backup");
+    let more = match terms.computer.is_this {
+        false => format!(" of {:?}", terms.computer.name),
+        true if terms.needs_room && thinned.has_vanished_files => ", some with deleted files, as room is short".into(),
+        true => String::new(),
+    };
+    (!thinned.gone.is_empty()).then(|| format!("Thinned out {count}{more}."))
 }

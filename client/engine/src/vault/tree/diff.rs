@@ -28,6 +28,7 @@ pub struct Diff<'k> {
     right: Walker<'k>,
     /// The side of the last attempted load.
     opening: Side,
+    has_moved: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +42,12 @@ impl<'k> Diff<'k> {
     #[must_use]
     pub fn new(keys: &'k VaultKeys, left: &Root, right: &Root) -> Self {
         let [left, right] = [left, right].map(|root| Walker::new(keys, root, Bytes::new()));
-        Self { left, right, opening: Side::Left }
+        Self { left, right, opening: Side::Left, has_moved: false }
+    }
+
+    /// Whether anything that it has passed as equal is stored in different places. Only a read proves such bytes equal.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.has_moved
     }
 
     /// The next difference; `None` at the end. May be retried after an error.
@@ -51,6 +57,7 @@ impl<'k> Diff<'k> {
                 (None, None) => return Ok(None),
                 (Some(Part::Subtree(_, left)), Some(Part::Subtree(_, right))) => {
                     if left.id == right.id {
+                        self.has_moved |= left.pointer != right.pointer;
                         self.left.pop();
                         self.right.pop();
                         continue;
@@ -109,11 +116,11 @@ impl<'k> Diff<'k> {
         let left = take_left.then(|| self.left.pop()).flatten().and_then(entry);
         let right = take_right.then(|| self.right.pop()).flatten().and_then(entry);
         match (left, right) {
-            (Some((key, left)), Some((_, right))) => (left.identity() != right.identity()).then_some(Difference {
-                key,
-                left: Some(left),
-                right: Some(right),
-            }),
+            (Some((key, left)), Some((_, right))) => {
+                let differs = left.identity() != right.identity();
+                self.has_moved |= !differs && left.content != right.content;
+                differs.then_some(Difference { key, left: Some(left), right: Some(right) })
+            }
             (Some((key, left)), None) => Some(Difference { key, left: Some(left), right: None }),
             (None, Some((key, right))) => Some(Difference { key, left: None, right: Some(right) }),
             (None, None) => None,

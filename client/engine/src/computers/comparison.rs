@@ -37,7 +37,7 @@ async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, Sess
 /// Whether the newer tree lacks a file of the older one, or has less than half of its chunks left. A small file has
 /// one chunk, so any change replaces it. So does any change of a photo, film or document: malware that is in a hurry
 /// scrambles only a part of each.
-pub(super) async fn has_vanished(
+pub(crate) async fn has_vanished(
     session: &Session,
     (older, newer): (&Reader, &Reader),
     difference: &Difference,

@@ -1,0 +1,295 @@
+//! The member's computers, as the vault knows them. Nothing here deletes a snapshot.
+//!
+//! A computer's record has two parts. Its backups carry *facts*, which a stolen guest can forge. The snapshot tree has
+//! *notes*, which only a device that may prune can write. A backup belongs to the device that has signed it, whatever
+//! host it names. Layout: FORMAT.md, "Computers".
+
+pub(crate) mod comparison;
+pub(crate) mod facts;
+pub(crate) mod losses;
+pub(crate) mod notes;
+mod wish;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use potluck_proto::cert::Rights;
+use potluck_proto::id::DeviceId;
+
+use self::facts::{BackupFacts, series_of, signer_of};
+pub use self::losses::recent_losses;
+use self::notes::Notes;
+pub use self::notes::{AgentRule, LargeLoss, Note};
+pub use self::wish::{Consent, Keep, Wish};
+use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_loss};
+
+pub(crate) const DAY_MS: u64 = 86_400_000;
+
+/// How long a vanished file stays. The further day is for a clock that is a little wrong.
+pub(crate) const VANISHED_MS: u64 = 91 * DAY_MS;
+
+/// Most backups that are searched for a computer's last scheduled one: of one series, and in all.
+const SEARCHED_IN_SERIES: usize = 4;
+const SEARCHED: usize = 16;
+
+/// A computer may make so many backups before it hears that it was replaced.
+const PARTING_BACKUPS: usize = 2;
+
+/// Longest name of a computer, in bytes.
+const NAME_LIMIT: usize = 64;
+
+/// Whether a computer is still in use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Service {
+    /// Nobody has said otherwise.
+    #[default]
+    Active,
+    /// Another computer has taken its place.
+    Replaced {
+        /// The successor's device.
+        by: DeviceId,
+    },
+    /// Its key has expired, or was withdrawn while it was in the right hands.
+    Retired,
+    /// Its key was revoked, and a thief may have had it.
+    Revoked,
+}
+
+/// One of the member's computers.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct ComputerRecord {
+    /// The name under which it was added, or else its host name.
+    pub name: String,
+    /// Its own key, and its key for the night if the vault knows that they belong together.
+    pub devices: BTreeSet<DeviceId>,
+    /// The name that `potluck device revoke` takes.
+    pub device_name: Option<String>,
+    /// It is the computer that asks.
+    pub is_this: bool,
+    /// It was set up to back up on a schedule.
+    pub is_scheduled: bool,
+    /// When its last complete backup ended, in milliseconds since 1970.
+    pub backed_up_ms: Option<u64>,
+    /// When it was let in, if the vault lists it.
+    pub admitted_ms: Option<u64>,
+    /// The paths of its last scheduled backup.
+    pub folders: Vec<Bytes>,
+    /// Whether it is still in use.
+    pub service: Service,
+    /// Its agent has a key that may prune, and needs no passphrase for it.
+    pub may_prune: bool,
+    /// How it wants its backups thinned out, as of its last run.
+    pub wish: Wish,
+    /// The large losses of the last 90 days that the vault has a note of, oldest first.
+    pub losses: Vec<LargeLoss>,
+    /// Its wish, if a key that may prune has signed that.
+    pub(crate) rule: Option<Wish>,
+    /// Its device that was made only for scheduled backups.
+    pub(crate) nightly: Option<DeviceId>,
+}
+
+impl ComputerRecord {
+    /// Whether it is still in use.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.service == Service::Active
+    }
+
+    /// Whether its agent thins out the backups of all computers.
+    #[must_use]
+    pub fn thins(&self) -> bool {
+        self.is_active() && self.may_prune && self.wish.thinning == Consent::Given
+    }
+
+    /// Since when its next backup has been expected; `None` if none is.
+    #[must_use]
+    pub fn expected_since_ms(&self) -> Option<u64> {
+        self.backed_up_ms.or(self.admitted_ms).filter(|_| self.is_active() && self.is_scheduled)
+    }
+
+    pub(crate) fn has_signed(&self, listed: &ListedSnapshot) -> bool {
+        signer_of(listed).is_some_and(|signer| self.devices.contains(&signer))
+    }
+
+    /// Adds what its backups say.
+    async fn add_backups(
+        &mut self,
+        session: &Session,
+        state: &State,
+        snapshots: &[ListedSnapshot],
+        notes: &Notes,
+    ) -> Result<(), SessionError> {
+        let now_ms = session.now_ms();
+        // A backup with `--host` names no device, so only a note says whose it is.
+        let noted = notes.series(&self.devices);
+        let is_noted = |it: &ListedSnapshot| signer_of(it).is_none() && noted.contains_key(&series_of(it));
+        let mut backups = Vec::from_iter(snapshots.iter().filter(|it| self.has_signed(it) || is_noted(it)));
+        backups.retain(|it| !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms));
+        let ends = backups.iter().filter(|it| it.snapshot.complete).map(|it| {
+            let made_ms = it.snapshot.made_ms(now_ms);
+            // A false duration must not make a backup look fresh for ever.
+            made_ms.checked_add(it.snapshot.took_ms).filter(|ms| *ms <= now_ms + DAY_MS).unwrap_or(made_ms)
+        });
+        self.backed_up_ms = ends.max();
+        if let Some(name) = notes.name(&self.devices).or(backups.last().map(|it| it.snapshot.host.as_str())) {
+            self.name = plain_name(name);
+        }
+        let rule = notes.rule(&self.devices);
+        self.rule = rule.map(|rule| rule.wish);
+        self.is_scheduled = rule.is_some_and(|rule| rule.backs_up);
+        self.may_prune = rule.is_some();
+        if let Some((last, facts)) = last_scheduled(session, state, &backups).await? {
+            self.folders.clone_from(&last.snapshot.paths);
+            self.is_scheduled |= rule.is_none();
+            self.wish = facts.wish;
+            self.rule = match self.rule {
+                // An agent that does not thin notes no numbers of its own.
+                Some(rule) if rule.thinning != Consent::Given => {
+                    Some(Wish { keep: rule.keep.longer(facts.wish.keep), ..rule })
+                }
+                rule => rule.or(last.by.is_none().then_some(facts.wish)),
+            };
+            // A computer whose key has got a passphrase can no longer withdraw its note.
+            self.may_prune = self.rule.is_some() && facts.prunes != Some(false);
+        }
+        self.wish = self.rule.unwrap_or(self.wish);
+        Ok(())
+    }
+
+    /// Adds what the vault's list of devices says of one of its devices.
+    fn add_device(&mut self, device: &Device, now_ms: u64) {
+        self.device_name = Some(device.name.clone());
+        self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
+        if device.is_nightly() {
+            self.nightly = Some(device.cert.device());
+            self.is_scheduled |= self.rule.is_none();
+        }
+        // The member has chosen a guest's name, while the guest can give any host's.
+        if self.name.is_empty() || (device.cert.guest_number().is_some() && !device.is_nightly()) {
+            self.name.clone_from(&device.name);
+        }
+        if device.cert.expired(now_ms) {
+            self.service = Service::Retired;
+        }
+    }
+
+    fn service_by(&self, session: &Session, snapshots: &[ListedSnapshot], notes: &Notes) -> Service {
+        let table = session.cluster().members().table();
+        let is_shut_out = self.devices.iter().any(|device| table.has_revoked(session.vault_id(), *device));
+        let backups = losses::complete_backups(snapshots, &self.devices, session.now_ms());
+        let made_since = |since_ms| backups.iter().filter(|it| it.snapshot.time_ms > since_ms).count();
+        match notes.successor(&self.devices) {
+            // A computer that goes on backing up is in use after all.
+            Some((by, since_ms)) if is_shut_out || made_since(since_ms) <= PARTING_BACKUPS => Service::Replaced { by },
+            _ if self.devices.iter().any(|device| table.distrusts(session.vault_id(), *device)) => Service::Revoked,
+            _ if is_shut_out => Service::Retired,
+            _ => self.service,
+        }
+    }
+}
+
+/// The member's computers, this one first. `snapshots` are those of the state, sorted by time. It leaves out what it
+/// cannot read.
+pub async fn list(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+) -> Result<Vec<ComputerRecord>, SessionError> {
+    let notes = Notes::readable(session, state).await?;
+    Box::pin(list_by(session, state, snapshots, &notes)).await
+}
+
+pub(crate) async fn list_by(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+    notes: &Notes,
+) -> Result<Vec<ComputerRecord>, SessionError> {
+    let now_ms = session.now_ms();
+    let admitted = session.devices(state).await?;
+    let writers = admitted.iter().filter(|it| it.cert.rights().contains(Rights::WRITE)).map(|it| it.cert.device());
+    let singles = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
+    let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(singles));
+    let mut placed = BTreeSet::new();
+    let mut computers = Vec::new();
+    for mut devices in groups {
+        devices.retain(|device| placed.insert(*device));
+        let Some(first) = devices.first().copied() else { continue };
+        let mut computer = ComputerRecord { devices, is_this: computers.is_empty(), ..ComputerRecord::default() };
+        computer.add_backups(session, state, snapshots, notes).await?;
+        for device in &admitted {
+            if computer.devices.contains(&device.cert.device()) {
+                computer.add_device(device, now_ms);
+            }
+        }
+        if computer.name.is_empty() {
+            computer.name = if computer.is_this { plain_name(session.host()) } else { first.short() };
+        }
+        if computer.is_this {
+            computer.may_prune = session.folder().owners_or_own().prunes_unasked()?;
+        }
+        computer.service = computer.service_by(session, snapshots, notes);
+        computer.losses = notes.losses(&computer.devices);
+        computer.losses.retain(|loss| loss.is_promised(now_ms));
+        computers.push(computer);
+    }
+    Ok(computers)
+}
+
+/// Notes in the vault that this computer takes the place of the one with the `old` devices. It revokes nothing.
+pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
+    let mut notes = Notes::read(session, &session.state().await?).await?;
+    for device in old - &own_devices(session) {
+        let noted = notes.successor(&[device].into());
+        if noted.is_none_or(|(by, _)| by != session.device()) {
+            notes.set(device, Note::Successor { device: session.device().to_string(), since_ms: session.now_ms() });
+        }
+    }
+    Box::pin(notes.commit(session)).await
+}
+
+/// The device that has taken the place of one of these, and since when, in milliseconds since 1970.
+pub async fn successor(
+    session: &Session,
+    state: &State,
+    devices: &BTreeSet<DeviceId>,
+) -> Result<Option<(DeviceId, u64)>, SessionError> {
+    Ok(Notes::readable(session, state).await?.successor(devices))
+}
+
+/// This computer's own key and its key for the night, whichever of them the session has.
+pub(crate) fn own_devices(session: &Session) -> BTreeSet<DeviceId> {
+    let folder = session.folder().owners_or_own();
+    let folders = folder.nightly_device().into_iter().chain([folder]);
+    folders.flat_map(|folder| folder.device()).chain([session.device()]).collect()
+}
+
+/// A host's name that is fit for a note and for a message.
+pub(crate) fn plain_name(host: &str) -> String {
+    potluck_proto::text::clip(host, NAME_LIMIT).replace(char::is_control, " ")
+}
+
+/// The newest of a computer's backups that its schedule has made.
+async fn last_scheduled<'a>(
+    session: &Session,
+    state: &State,
+    backups: &[&'a ListedSnapshot],
+) -> Result<Option<(&'a ListedSnapshot, BackupFacts)>, SessionError> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    let is_among_newest = |listed: &&ListedSnapshot| {
+        let count = counts.entry(series_of(listed)).or_default();
+        *count += 1;
+        *count <= SEARCHED_IN_SERIES
+    };
+    let searched = Vec::from_iter(backups.iter().copied().rev().filter(is_among_newest).take(SEARCHED));
+    for listed in searched {
+        match BackupFacts::read(session, state, listed).await {
+            Ok(Some(facts)) => return Ok(Some((listed, facts))),
+            Err(error) if !is_loss(&error) && listed.by.is_none() => return Err(error),
+            // A guest must not be able to hide the other computers behind a backup that nobody can read.
+            Ok(None) | Err(_) => {}
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,143 @@
+//! Finds a computer's large losses in its backups, and puts them into words. It changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use potluck_proto::id::DeviceId;
+
+use super::comparison::{StandIns, large_loss};
+use super::facts::signer_of;
+use super::notes::{LargeLoss, Notes};
+use super::{DAY_MS, VANISHED_MS};
+use crate::human;
+use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
+use crate::vault::gaps::is_within;
+
+/// Most backups that [`recent_losses`] compares.
+const COMPARED: usize = 30;
+
+/// For example "3 files were".
+pub(crate) fn were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
+    let files = losses.into_iter().map(|loss| loss.files).fold(0, u64::saturating_add);
+    potluck_proto::human::many(files, "file was", "files were")
+}
+
+impl LargeLoss {
+    /// The last of one computer's losses, if it was found within so many days: when that was, and how its files come
+    /// back.
+    #[must_use]
+    pub fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<(u64, String)> {
+        let recent = losses.iter().filter(|it| now_ms.abs_diff(it.found_ms) < days * DAY_MS);
+        let found_ms = recent.clone().map(|it| it.found_ms).max()?;
+        // One run may have compared several backups.
+        let (last, earlier): (Vec<_>, Vec<_>) = recent.partition(|it| it.found_ms == found_ms);
+        let first = *last.iter().min_by_key(|it| it.before_ms)?;
+        let mut text = format!(
+            "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It stays \
+             for at least 90 days.",
+            were(last),
+            human::date(first.before_ms),
+        );
+        if let Some(id) = first.before.as_deref().map(human::short) {
+            text += &format!(
+                " 'potluck diff {id} latest' lists them, and 'potluck restore {id} --target FOLDER' gets them."
+            );
+        }
+        // After an earlier loss, that backup may itself hold scrambled files.
+        if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {
+            let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
+            let files = were(earlier);
+            let date = human::date(oldest.before_ms);
+            text +=
+                &format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.");
+        }
+        Some((found_ms, text))
+    }
+
+    pub(crate) fn is_among(&self, known: &[Self]) -> bool {
+        known.iter().any(|known| known.before_ms == self.before_ms)
+    }
+}
+
+/// The large losses of the computer with these devices in the 90 days before its last backup, oldest first.
+///
+/// Besides taking the noted ones, it compares the last 30 backups itself, apart from those that cannot be read. Each
+/// loss names a snapshot among `snapshots`, which are sorted by time.
+pub async fn recent_losses(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+    devices: &BTreeSet<DeviceId>,
+) -> Result<Vec<LargeLoss>, SessionError> {
+    let now_ms = session.now_ms();
+    let backups = complete_backups(snapshots, devices, now_ms);
+    let last_ms = backups.last().map_or(0, |last| last.snapshot.made_ms(now_ms));
+    let mut losses = Notes::readable(session, state).await?.losses(devices);
+    losses.retain_mut(|loss| {
+        loss.before = backups.iter().find(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
+        loss.before.is_some() && loss.is_promised(last_ms)
+    });
+    for at in backups.len().saturating_sub(COMPARED)..backups.len() {
+        let made_ms = backups[at].snapshot.made_ms(now_ms);
+        if last_ms.saturating_sub(made_ms) >= VANISHED_MS {
+            continue;
+        }
+        let mut found = match Box::pin(losses_of(session, state, &backups[..at], backups[at], made_ms)).await {
+            Err(error) if is_loss(&error) => {
+                tracing::warn!(%error, "a backup cannot be compared with the one before");
+                continue;
+            }
+            found => found?,
+        };
+        found.retain(|loss| !loss.is_among(&losses));
+        losses.append(&mut found);
+    }
+    losses.sort_by_key(|loss| loss.before_ms);
+    Ok(losses)
+}
+
+/// The complete backups that these devices have signed, without those that are dated in the future.
+pub(crate) fn complete_backups<'a>(
+    snapshots: &'a [ListedSnapshot],
+    devices: &BTreeSet<DeviceId>,
+    now_ms: u64,
+) -> Vec<&'a ListedSnapshot> {
+    let signed = snapshots.iter().filter(|it| signer_of(it).is_some_and(|signer| devices.contains(&signer)));
+    signed
+        .filter(|it| it.snapshot.complete && !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms))
+        .collect()
+}
+
+/// The large losses of a `new` backup. Each folder is compared with the last of the `earlier` snapshots that had it.
+pub(crate) async fn losses_of(
+    session: &Session,
+    state: &State,
+    earlier: &[&ListedSnapshot],
+    new: &ListedSnapshot,
+    found_ms: u64,
+) -> Result<Vec<LargeLoss>, SessionError> {
+    let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
+    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/")) {
+        let covers = |path: &Bytes| is_within(&String::from_utf8_lossy(folder), &String::from_utf8_lossy(path));
+        let mut having = (0..earlier.len()).rev().filter(|at| earlier[*at].snapshot.paths.iter().any(covers));
+        if let Some(older) = having.next() {
+            groups.entry((older, having.next())).or_default().push(folder.clone());
+        }
+    }
+    let state = state.with_catalog();
+    let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
+    let mut losses = Vec::<LargeLoss>::new();
+    for ((older, oldest), folders) in groups {
+        let older = earlier[older];
+        let oldest = oldest.map(|at| reader(earlier[at]));
+        let before_ms = older.snapshot.time_ms;
+        let stand_ins = StandIns::of(&session.gaps(&state, &older.snapshot).await, before_ms);
+        let files = large_loss(session, (oldest.as_ref(), &reader(older), &reader(new)), &stand_ins, &folders).await?;
+        match losses.last_mut() {
+            Some(last) if last.follows(older) => last.files += files,
+            _ if files > 0 => losses.push(LargeLoss { found_ms, before_ms, before: Some(older.id.clone()), files }),
+            _ => {}
+        }
+    }
+    Ok(losses)
+}

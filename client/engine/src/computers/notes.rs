@@ -1,0 +1,290 @@
+//! The part of a computer's record that has authority: small entries of the snapshot tree, which no guest can write.
+//!
+//! A note's key ends in the hash of its text, so concurrent writers never collide. Where their notes disagree, the
+//! reader takes the one that keeps more. Layout: FORMAT.md, "Computers".
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+
+use bytes::Bytes;
+use potluck_proto::id::DeviceId;
+use serde::{Deserialize, Serialize};
+
+use super::VANISHED_MS;
+use super::wish::Wish;
+use crate::session::{ListedSnapshot, Session, SessionError, State};
+use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::tree::Change;
+
+/// Key prefix in the snapshot tree.
+const FOLDER: &str = "computer/";
+
+/// One statement about a computer. Times are in milliseconds since 1970, and devices are named by their ids.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Note {
+    /// Its host name.
+    Name(String),
+    /// Its device for the night.
+    Nightly(String),
+    /// The settings of its agent, which may prune.
+    Rule(AgentRule),
+    /// A series that its agent has made.
+    Series {
+        /// The id of the series.
+        id: String,
+        /// The time of its last snapshot, once it has ended. Later backups of those folders are a person's own.
+        until_ms: Option<u64>,
+    },
+    /// A large loss, whose earlier snapshot is spared.
+    Loss(LargeLoss),
+    /// Another computer has taken its place.
+    Successor {
+        /// That computer's device.
+        device: String,
+        /// When that was.
+        since_ms: u64,
+    },
+    /// When the member heard that its backups will be thinned out.
+    Announced(u64),
+}
+
+/// The settings of an agent that may prune.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentRule {
+    pub(crate) wish: Wish,
+    /// It also makes backups.
+    pub(crate) backs_up: bool,
+}
+
+/// Many files of a computer were deleted or rewritten between two backups. Times are in milliseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LargeLoss {
+    /// When it was found.
+    pub found_ms: u64,
+    /// The time of the snapshot that still has the files.
+    pub before_ms: u64,
+    /// That snapshot's id. Older versions did not note it.
+    #[serde(default)]
+    pub before: Option<String>,
+    /// The number of files.
+    pub files: u64,
+}
+
+impl LargeLoss {
+    /// Whether the snapshot before it must still stay.
+    pub(crate) fn is_promised(&self, now_ms: u64) -> bool {
+        now_ms < self.found_ms.saturating_add(VANISHED_MS)
+    }
+
+    /// Whether this is the snapshot before it. A new tag changes a snapshot's id, but not its time.
+    pub(crate) fn follows(&self, listed: &ListedSnapshot) -> bool {
+        self.before_ms == listed.snapshot.time_ms
+    }
+}
+
+impl Note {
+    /// The note in an entry; `None` if this version does not know its kind.
+    #[must_use]
+    pub fn of(entry: &Entry) -> Option<Self> {
+        let Content::Inline(text) = &entry.content else { return None };
+        serde_json::from_slice(text).ok()
+    }
+
+    fn text(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+#[derive(Debug)]
+struct FiledNote {
+    about: DeviceId,
+    note: Note,
+}
+
+impl FiledNote {
+    fn of(key: &[u8], entry: &Entry) -> Option<Self> {
+        let (device, _) = std::str::from_utf8(key).ok()?.strip_prefix(FOLDER)?.split_once('/')?;
+        Some(Self { about: device.parse().ok()?, note: Note::of(entry)? })
+    }
+}
+
+/// The notes of a state, with changes that are not committed yet.
+#[derive(Debug, Default)]
+pub(crate) struct Notes {
+    by_key: BTreeMap<Bytes, FiledNote>,
+    /// The keys that the state has.
+    stored: BTreeSet<Bytes>,
+}
+
+impl Notes {
+    /// All of them. It fails if some may be missing, since any note may spare a snapshot.
+    pub(crate) async fn read(session: &Session, state: &State) -> Result<Self, SessionError> {
+        Self::list(session, state, false).await
+    }
+
+    /// Those that can be read now.
+    pub(super) async fn readable(session: &Session, state: &State) -> Result<Self, SessionError> {
+        Self::list(session, state, true).await
+    }
+
+    async fn list(session: &Session, state: &State, skips: bool) -> Result<Self, SessionError> {
+        let read = |key: &Bytes, entry: &Entry| Ok(FiledNote::of(key, entry).map(|filed| (key.clone(), filed)));
+        let by_key = BTreeMap::from_iter(session.list_records(state, FOLDER, skips, read).await?.0);
+        Ok(Self { stored: by_key.keys().cloned().collect(), by_key })
+    }
+
+    /// What `pick` finds in the notes about these devices.
+    fn picked<'a, T>(&'a self, devices: &BTreeSet<DeviceId>, pick: impl Fn(&'a Note) -> Option<T>) -> Vec<T> {
+        self.by_key.values().filter(|it| devices.contains(&it.about)).filter_map(|it| pick(&it.note)).collect()
+    }
+
+    /// The devices that have notes.
+    pub(crate) fn devices(&self) -> BTreeSet<DeviceId> {
+        self.by_key.values().map(|it| it.about).collect()
+    }
+
+    /// The devices of each computer that has noted its own rule.
+    pub(super) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
+        let nightly = |note: &Note| if let Note::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
+        let owners = self.by_key.values().filter(|it| matches!(it.note, Note::Rule(_))).map(|it| it.about);
+        owners.map(|owner| self.picked(&[owner].into(), nightly).into_iter().chain([owner]).collect()).collect()
+    }
+
+    pub(super) fn name(&self, devices: &BTreeSet<DeviceId>) -> Option<&str> {
+        self.picked(devices, |note| if let Note::Name(name) = note { Some(name.as_str()) } else { None }).pop()
+    }
+
+    pub(super) fn rule(&self, devices: &BTreeSet<DeviceId>) -> Option<AgentRule> {
+        let rules = self.picked(devices, |note| if let Note::Rule(rule) = note { Some(*rule) } else { None });
+        rules.into_iter().reduce(|one, other| AgentRule {
+            wish: one.wish.longer(other.wish),
+            backs_up: one.backs_up || other.backs_up,
+        })
+    }
+
+    /// The id of each series, and its end if it has one.
+    pub(crate) fn series(&self, devices: &BTreeSet<DeviceId>) -> BTreeMap<String, Option<u64>> {
+        let noted = self.picked(devices, |note| match note {
+            Note::Series { id, until_ms } => Some((id.clone(), *until_ms)),
+            _ => None,
+        });
+        let mut series = BTreeMap::<_, Option<u64>>::new();
+        for (id, until_ms) in noted {
+            let end_ms = series.entry(id).or_default();
+            *end_ms = end_ms.iter().copied().chain(until_ms).min();
+        }
+        series
+    }
+
+    /// The large losses, oldest first. One that two computers have found counts once, with the later promise.
+    pub(crate) fn losses(&self, devices: &BTreeSet<DeviceId>) -> Vec<LargeLoss> {
+        let mut losses = self.picked(devices, |note| if let Note::Loss(it) = note { Some(it.clone()) } else { None });
+        losses.sort_by_key(|loss| (loss.before_ms, std::cmp::Reverse(loss.found_ms)));
+        losses.dedup_by_key(|loss| loss.before_ms);
+        losses
+    }
+
+    /// The last successor, and since when it is that.
+    pub(super) fn successor(&self, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
+        let successors = self.picked(devices, |note| match note {
+            Note::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
+            _ => None,
+        });
+        successors.into_iter().max_by_key(|(_, since_ms)| *since_ms)
+    }
+
+    pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
+        self.picked(devices, |note| if let Note::Announced(ms) = note { Some(*ms) } else { None }).into_iter().max()
+    }
+
+    pub(crate) fn add(&mut self, about: DeviceId, note: Note) {
+        let key = format!("{FOLDER}{about}/{}", &blake3::hash(&note.text()).to_hex()[..16]);
+        self.by_key.insert(key.into(), FiledNote { about, note });
+    }
+
+    /// Adds a note in place of the device's others of that kind.
+    pub(crate) fn set(&mut self, about: DeviceId, note: Note) {
+        self.remove(|device, other| device == about && discriminant(other) == discriminant(&note));
+        self.add(about, note);
+    }
+
+    pub(crate) fn remove(&mut self, goes: impl Fn(DeviceId, &Note) -> bool) {
+        self.by_key.retain(|_, it| !goes(it.about, &it.note));
+    }
+
+    fn changes(&self) -> Vec<Change> {
+        let removed = self.stored.iter().filter(|key| !self.by_key.contains_key(*key)).map(|key| (key.clone(), None));
+        let added = self.by_key.iter().filter(|(key, _)| !self.stored.contains(*key));
+        removed.chain(added.map(|(key, it)| (key.clone(), Some(Entry::inline(Kind::File, it.note.text()))))).collect()
+    }
+
+    /// Commits the changes, if there are any.
+    pub(crate) async fn commit(self, session: &Session) -> Result<(), SessionError> {
+        let changes = self.changes();
+        if changes.is_empty() {
+            return Ok(());
+        }
+        session.may_remove()?;
+        let mut writer = session.writer().await?;
+        writer.change_snapshots(changes).await?;
+        writer.commit().await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::computers::{Consent, Keep, plain_name};
+
+    const DEVICE: DeviceId = DeviceId([4; 32]);
+
+    fn rule(thinning: Consent, days: u16, weeks: u16) -> Note {
+        Note::Rule(AgentRule { wish: Wish { thinning, keep: Keep { days, weeks, ..Keep::default() } }, backs_up: true })
+    }
+
+    /// Golden: FORMAT.md, "Computers".
+    #[test]
+    fn notes_are_as_documented() {
+        for text in [
+            r#"{"name":"pc"}"#,
+            r#"{"nightly":"04"}"#,
+            r#"{"rule":{"wish":{"thinning":"given","keep":{"days":7,"weeks":4,"months":1,"years":9}},"backs_up":true}}"#,
+            r#"{"series":{"id":"ab","until_ms":null}}"#,
+            r#"{"loss":{"found_ms":2,"before_ms":1,"before":"cd","files":30}}"#,
+            r#"{"successor":{"device":"05","since_ms":3}}"#,
+            r#"{"announced":4}"#,
+        ] {
+            let entry = Entry::inline(Kind::File, text);
+            let key = format!("computer/{DEVICE}/{}", &blake3::hash(text.as_bytes()).to_hex()[..16]);
+            let filed = FiledNote::of(key.as_bytes(), &entry).unwrap();
+            let mut notes = Notes::default();
+            notes.add(filed.about, filed.note);
+            assert_eq!(notes.changes(), [(Bytes::from(key), Some(entry))]);
+        }
+    }
+
+    #[test]
+    fn the_longest_notes_fit_into_an_entry() {
+        let loss = LargeLoss { found_ms: u64::MAX, before_ms: u64::MAX, before: Some("f".repeat(64)), files: u64::MAX };
+        let names = ["\"", "\u{1}"].map(|letter| Note::Name(plain_name(&letter.repeat(255))));
+        for note in names.into_iter().chain([Note::Loss(loss), rule(Consent::Refused, u16::MAX, u16::MAX)]) {
+            Entry::inline(Kind::File, note.text()).check().unwrap();
+        }
+    }
+
+    #[test]
+    fn of_concurrent_notes_the_one_that_keeps_more_wins() {
+        let mut notes = Notes::default();
+        let series = [Some(9), None, Some(5)].map(|until_ms| Note::Series { id: "a".into(), until_ms });
+        let rules = [rule(Consent::Given, 30, 1), rule(Consent::Unsaid, 2, 8)];
+        for note in series.into_iter().chain(rules).chain([1, 2].map(Note::Announced)) {
+            notes.add(DEVICE, note);
+        }
+        let devices = [DEVICE].into();
+        assert_eq!(notes.rule(&devices).map(Note::Rule), Some(rule(Consent::Unsaid, 30, 8)));
+        assert_eq!(notes.series(&devices)["a"], Some(5));
+        assert_eq!(notes.announced_ms(&devices), Some(2));
+    }
+}

@@ -1,0 +1,112 @@
+//! How a computer wants its backups thinned out. Of two wishes, the one that keeps more wins.
+
+use serde::{Deserialize, Serialize};
+
+use crate::session::Choices;
+use crate::vault::setup::Setup;
+
+/// How many days, weeks and months keep a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each counts what it is named for")]
+pub struct Keep {
+    pub days: u16,
+    pub weeks: u16,
+    pub months: u16,
+    pub years: u16,
+}
+
+impl Default for Keep {
+    fn default() -> Self {
+        Self { days: 7, weeks: 4, months: 12, years: 999 }
+    }
+}
+
+impl Keep {
+    /// The rule that keeps all that either keeps.
+    pub(crate) fn longer(self, other: Self) -> Self {
+        Self {
+            days: self.days.max(other.days),
+            weeks: self.weeks.max(other.weeks),
+            months: self.months.max(other.months),
+            years: self.years.max(other.years),
+        }
+    }
+}
+
+/// What the member has said about thinning on one computer. The one that keeps most sorts first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Consent {
+    /// `--thin off` was given.
+    Refused,
+    /// Thinning is off, and nobody has chosen that.
+    #[default]
+    Unsaid,
+    /// Thinning is on.
+    Given,
+}
+
+impl Consent {
+    pub(crate) fn of(thins: bool, choices: &Choices) -> Self {
+        match (thins, choices.keeps_all) {
+            (true, _) => Self::Given,
+            (false, true) => Self::Refused,
+            (false, false) => Self::Unsaid,
+        }
+    }
+}
+
+/// Whether a computer's backups are to be thinned out, and by which rule.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wish {
+    /// Whether they are.
+    pub thinning: Consent,
+    /// What stays then.
+    pub keep: Keep,
+}
+
+/// The keys of `agent.toml` that matter here. A newer program on another computer may have added others.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ThinningSettings {
+    thin: bool,
+    keep: Keep,
+}
+
+impl Wish {
+    /// The wish in a computer's set-up. Settings that cannot be understood keep everything.
+    #[must_use]
+    pub fn of(setup: &Setup) -> Self {
+        let settings = toml::from_str::<ThinningSettings>(setup.agent.as_deref().unwrap_or_default());
+        let choices = serde_json::from_str::<Choices>(setup.choices.as_deref().unwrap_or("{}"));
+        match (settings, choices) {
+            (Ok(settings), Ok(choices)) => Self { thinning: Consent::of(settings.thin, &choices), keep: settings.keep },
+            _ => Self { thinning: Consent::Refused, ..Self::default() },
+        }
+    }
+
+    /// The wish that keeps all that either keeps.
+    pub(crate) fn longer(self, other: Self) -> Self {
+        Self { thinning: self.thinning.min(other.thinning), keep: self.keep.longer(other.keep) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_choice_or_a_rule_that_is_not_understood_refuses() {
+        let wish = |agent: &str, choices: &str| {
+            Wish::of(&Setup { agent: Some(agent.into()), choices: Some(choices.into()), ..Setup::default() })
+        };
+        assert_eq!(Wish::of(&Setup::default()), Wish::default());
+        assert_eq!(wish("thin = false", "{}").thinning, Consent::Unsaid);
+        assert_eq!(wish("thin = false", r#"{"keeps_all":true}"#).thinning, Consent::Refused);
+        assert_eq!(wish("thin = true\n[keep]\nhours = 3", "{}").thinning, Consent::Refused);
+        let keep = Keep { days: 30, ..Keep::default() };
+        assert_eq!(wish("thin = true\nlater = 1\n[keep]\ndays = 30", "{}"), Wish { thinning: Consent::Given, keep });
+    }
+}

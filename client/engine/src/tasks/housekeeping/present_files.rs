@@ -1,0 +1,50 @@
+//! Takes a snapshot of the present files, so that their old versions outlive a prune.
+
+use super::Housekeeping;
+use crate::session::{Choices, Draft, ListedSnapshot, State, Writer};
+use crate::tasks::TaskError;
+use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
+
+impl Housekeeping<'_> {
+    /// Returns false if nothing has changed since the last such snapshot. Rotating folders are left out.
+    pub(super) async fn keep_present_files(
+        &self,
+        writer: &mut Writer,
+        state: &State,
+        all: &[ListedSnapshot],
+    ) -> Result<bool, TaskError> {
+        let (session, choices) = (self.session, Choices::of(self.session.folder()));
+        let last = all.iter().rfind(|kept| kept.snapshot.is_of_present_files() && kept.by.is_none());
+        let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |kept| &kept.snapshot)));
+        let (present, mut has_changed) = (session.reader(state), false);
+        let mut differences = before.differences(&present);
+        while state.files > 0
+            && !has_changed
+            && let Some(difference) = differences.next().await?
+        {
+            has_changed = !choices.rotates(&difference.key);
+        }
+        if !has_changed {
+            return Ok(false);
+        }
+        // It is dated before the backup, because a released program takes the newest snapshot for "latest".
+        let about = Snapshot {
+            files: state.root.clone(),
+            time_ms: self.begun_ms.saturating_sub(1),
+            host: session.host().into(),
+            device: Some(session.device()),
+            paths: vec![PRESENT_FILES.into()],
+            complete: true,
+            ..Snapshot::default()
+        };
+        let mut draft = Draft::after(Some(&about));
+        for folder in choices.rotating.iter().filter(|folder| !folder.is_empty()) {
+            let mut scan = present.scan(folder.clone().into());
+            while let Some((key, _)) = scan.next().await? {
+                writer.draw(&mut draft, key, None).await?;
+            }
+        }
+        writer.keep(&mut draft, about, None).await?;
+        Ok(true)
+    }
+}

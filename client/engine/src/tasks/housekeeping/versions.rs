@@ -1,0 +1,133 @@
+//! Looks into the backups that the policy proposes to forget.
+//!
+//! One stays all the same while it has the last version of a file that is protected, or the last quiet version of a
+//! file whose last version is in doubt.
+
+use bytes::Bytes;
+
+use super::policy::{Protected, ThinningProposal};
+use crate::computers::VANISHED_MS;
+use crate::computers::comparison::has_vanished;
+use crate::session::{Choices, ListedSnapshot, Reader, Session, SessionError, State};
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::Kind;
+use crate::vault::gaps::GapKind;
+
+pub(super) struct LastVersions<'a> {
+    pub(super) session: &'a Session,
+    pub(super) state: &'a State,
+}
+
+/// The result of [`LastVersions::spare`].
+#[derive(Default)]
+pub(super) struct Thinned {
+    pub(super) gone: Vec<Bytes>,
+    /// Some snapshot has nothing but vanished files to keep it.
+    pub(super) has_vanished_files: bool,
+}
+
+impl LastVersions<'_> {
+    /// The candidates that really go.
+    pub(super) async fn spare(&self, proposal: &ThinningProposal<'_>) -> Result<Thinned, SessionError> {
+        let choices = Choices::of(self.session.folder());
+        let mut thinned = Thinned::default();
+        for candidate in &proposal.candidates {
+            let series = &proposal.series[candidate.series];
+            let kept = series[candidate.place];
+            let later = &series[candidate.place + 1..];
+            let next = later[0];
+            if thinned.gone.len() >= proposal.most || self.has_last_quiet_version(kept, next, later).await? {
+                continue;
+            }
+            let is_needed = match candidate.protected {
+                Protected::Nothing => false,
+                Protected::VanishedFiles | Protected::GivenUpForRoom => {
+                    self.has_last_version(kept, next, &choices).await?
+                }
+                Protected::EveryVersion => self.has_own_bytes(kept, next).await?,
+            };
+            thinned.has_vanished_files |= is_needed;
+            if !is_needed || candidate.protected == Protected::GivenUpForRoom {
+                thinned.gone.push(kept.key.clone());
+            }
+        }
+        Ok(thinned)
+    }
+
+    /// Whether the next backup lacks a file's very bytes. Equal ids prove nothing: a thief can point them at rubbish.
+    async fn has_own_bytes(&self, kept: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
+        let older = self.reader(kept);
+        let mut differences = older.differences(&self.reader(next));
+        while let Some(difference) = differences.next().await? {
+            if let Some(old) = difference.left.filter(|old| old.kind != Kind::Dir)
+                && difference.right.is_none_or(|new| new.kind != old.kind || new.content != old.content)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(differences.has_moved())
+    }
+
+    fn reader(&self, kept: &ListedSnapshot) -> Reader {
+        self.session.reader(&self.state.at(&kept.snapshot))
+    }
+
+    /// Whether the files that this snapshot is the first to lack must still be kept.
+    fn is_recent(&self, kept: &ListedSnapshot) -> bool {
+        let now_ms = self.session.now_ms();
+        now_ms.saturating_sub(kept.snapshot.made_ms(now_ms)) < VANISHED_MS
+    }
+
+    async fn has_last_version(
+        &self,
+        kept: &ListedSnapshot,
+        next: &ListedSnapshot,
+        choices: &Choices,
+    ) -> Result<bool, SessionError> {
+        let (older, newer) = (self.reader(kept), self.reader(next));
+        let mut differences = older.differences(&newer);
+        while let Some(difference) = differences.next().await? {
+            let rotates = kept.snapshot.is_of_present_files() && choices.rotates(&difference.key);
+            if !rotates && has_vanished(self.session, (&older, &newer), &difference).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn has_last_quiet_version(
+        &self,
+        kept: &ListedSnapshot,
+        next: &ListedSnapshot,
+        later: &[&ListedSnapshot],
+    ) -> Result<bool, SessionError> {
+        let gaps = self.session.recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
+        // A version in doubt may also stand in for a file that was not read.
+        if gaps.all().iter().all(|gap| gap.kind != GapKind::Changed && gap.stand_ins == 0) {
+            return Ok(false);
+        }
+        let (older, newer) = (self.reader(kept), self.reader(next));
+        let mut differences = older.differences(&newer);
+        while let Some(difference) = differences.next().await? {
+            if let (Some(old), Some(new)) = (&difference.left, &difference.right)
+                && (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true))
+                && self.ends_in_doubt(&difference.key, later).await?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a file's last version in a series is in doubt, and is still there or has vanished recently.
+    async fn ends_in_doubt(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<bool, SessionError> {
+        for kept in series.iter().rev() {
+            match self.reader(kept).get(key).await? {
+                Some(last) => return Ok(Attributes::doubt(&last).is_some()),
+                None if self.is_recent(kept) => {}
+                None => break,
+            }
+        }
+        Ok(false)
+    }
+}

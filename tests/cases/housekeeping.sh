@@ -1,0 +1,105 @@
+# One agent keeps house for all of a member's computers. Each is a home of its own, and all share a calendar.
+# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+
+begins() {
+    needs faketime
+    day=0
+    passes 0
+    export FAKETIME_TIMESTAMP_FILE=$here/clock FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
+    LD_PRELOAD=$(faketime -m -f +0d printenv LD_PRELOAD)
+    export LD_PRELOAD
+    vault
+}
+passes() {
+    day=$((day + $1))
+    echo "+${day}d" >clock.new
+    mv clock.new clock
+}
+# schedules HOME FLAGS: that computer backs up the folder `of-HOME`. Its rule keeps only the last backup.
+schedules() {
+    mkdir "of-$1"
+    for n in {1..12}; do echo "$n" >"of-$1/file$n"; done
+    printf 'home = "%s"\n[backup]\npaths = ["%s"]\n' "$here/$1" "$here/of-$1" >"$1/default/nightly.toml"
+    potluck agent set --home "$1" --keep-{daily,weekly,monthly,yearly}=0 "${@:2}"
+}
+guest() {
+    potluck vault join "$(potluck device add "$1" -q)" --home "$1" --no-passphrase
+    schedules "$@"
+}
+works() { for home; do POTLUCK_HOME=$here/$home potluck agent work; done; }
+has() { same "$(potluck snapshots --json | grep -c "/of-$1")" "$2"; }
+logs() { [[ $(potluck agent log) =~ $1 ]]; }
+
+case_a_guest_is_thinned_out_without_taking_its_word() {
+    begins
+    schedules keys --thin on
+    guest second --thin on
+    seq 1000000 >of-second/mailbox
+    works second
+    echo more >>of-second/mailbox
+    works second second
+    rm of-second/file*
+    works second second second keys
+    logs 'On "second", 12 files were deleted'
+    first=$(potluck snapshots --json | grep -oP '"id":"\K\w+' | sed -n 1p)
+    passes 3
+    works keys
+    logs 'Thinned out 1 old backup of "second"'
+    # The oldest would have gone first, had a small change not counted.
+    potluck dump "$first" "$here/of-second/mailbox" | cmp - <(seq 1000000)
+    ends 0 potluck device revoke second
+    says 'No agent thins'
+    passes 100
+    works keys
+    has second 5
+}
+
+case_a_guest_that_has_not_asked_is_thinned_out_30_days_after_the_notice() {
+    begins
+    schedules keys --thin on
+    guest silent
+    guest refusing --thin off
+    for _ in 1 2 3 4 5; do works silent refusing; done
+    for days in 0 3 40; do
+        passes $days
+        works keys
+    done
+    same "$(grep -oP '"name":"\K\w+(?=","found_ms)' keys/default/agent.journal)" silent
+    sed -i 's/"told_ms":null/"told_ms":1/' keys/default/agent.journal
+    works keys
+    passes 29
+    works keys
+    has silent 5
+    passes 2
+    works keys
+    has silent 4
+    has refusing 5
+}
+
+case_a_lost_computer_is_thinned_out_and_its_promise_is_kept() {
+    begins
+    potluck vault recover --sheet sheet.txt --home lost --no-passphrase
+    schedules lost --thin on
+    for _ in 1 2 3 4 5 6; do potluck backup -q of-lost --home lost; done
+    read -r before_ms id < <(potluck snapshots --json | python3 -c \
+        'import json; first = json.loads(input()); print(first["time_ms"], first["id"])')
+    last=$(potluck snapshots --json | grep -oP '"id":"\K\w+' | tail -1)
+    # A released agent had made those, and had noted its series and a promise only here. Then the folders changed.
+    printf '{"chores":{"series":["%s"],"shrunk":[{"found_ms":%s,"before_ms":%s,"files":30}]}}' \
+        "$last" "$before_ms" "$before_ms" >lost/default/agent.journal
+    sed -i s/of-lost/f/ lost/default/nightly.toml
+    works lost
+    rm -r lost
+    # A released prune keeps the notes.
+    "${RELEASED_0_3:-potluck}" prune
+    schedules keys --thin on
+    passes 40
+    works keys
+    has lost 5
+    potluck dump "$id" "$here/of-lost/file1"
+    passes 60
+    works keys
+    has lost 4
+    ends 0 potluck snapshots --json
+    never_says "$id"
+}
