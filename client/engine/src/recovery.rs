@@ -8,6 +8,7 @@ mod attempt;
 mod comparison;
 mod computers;
 mod disks;
+mod handover;
 mod ledger;
 mod likeness;
 mod occupant;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use self::attempt::Attempt;
 pub use self::computers::{LostComputer, setup_here};
 use self::disks::Disks;
+use self::handover::Handover;
 use self::ledger::Ledger;
 pub use self::places::Places;
 pub use self::plan::Plan;
@@ -53,8 +55,11 @@ pub struct Recovery {
     #[doc(hidden)]
     #[serde(default)]
     pub new_folders: Vec<PathBuf>,
-    /// When it was planned, if absent machines may know a newer backup.
+    /// When it was planned, if a newer backup may follow.
     provisional_ms: Option<u64>,
+    /// The old computer still works, and is to make a last backup.
+    #[serde(default)]
+    handover: Option<Handover>,
     /// What it has ended without.
     #[serde(default)]
     gaps: Gaps,
@@ -88,8 +93,8 @@ impl Recovery {
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
-            // A newer backup of a stolen computer would be the thief's.
-            provisional_ms: plan.stale_ms.filter(|_| !plan.is_stolen),
+            provisional_ms: plan.stale_ms.filter(|_| !plan.is_final()),
+            handover: None,
             plan,
             tally: Tally::default(),
             ended_ms: None,
@@ -116,10 +121,25 @@ impl Recovery {
         !self.waited.is_empty() && !self.progress.waits_only_for_disk
     }
 
-    /// Whether absent machines may know a newer backup than the plan's. See [`Recovery::catch_up`].
+    /// Whether a newer backup than the plan's may follow, as machines were absent. See [`Recovery::catch_up`].
     #[must_use]
     pub fn is_provisional(&self) -> bool {
         self.provisional_ms.is_some()
+    }
+
+    /// Whether it is provisional because the computer that this one replaces has not made its last backup yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_last_backup(&self) -> bool {
+        self.handover.is_some()
+    }
+
+    /// Asks the `old` computer for a last backup. [`Recovery::catch_up`] takes that, and then retires its keys.
+    #[doc(hidden)]
+    pub async fn ask_for_last_backup(&mut self, session: &Session, old: &LostComputer) -> Result<(), SessionError> {
+        self.handover = Some(Handover::begin(session, old).await?);
+        self.provisional_ms = Some(session.now_ms());
+        Ok(())
     }
 
     /// Whether [`Recovery::carry_on`] has files to fetch. Those in an accepted gap do not count.
@@ -167,12 +187,14 @@ impl Recovery {
     /// that has come already gives way to that plan's version, unless the member has changed it.
     fn follow(&mut self, plan: Plan) {
         self.plan.is_stolen |= plan.is_stolen;
-        self.provisional_ms.take_if(|_| plan.is_stolen);
+        self.plan.is_chosen |= plan.is_chosen;
+        self.handover.take_if(|_| plan.is_stolen);
+        self.provisional_ms.take_if(|_| plan.is_final() && self.handover.is_none());
         if self.plan.brings_the_same_as(&plan) {
             return;
         }
-        if plan.is_stolen {
-            // This plan leads back to versions that the ledger may know, although a thief's have replaced them since.
+        if plan.is_final() {
+            // This plan leads back to versions that the ledger may know, although others have replaced them since.
             self.progress.ledger_id = None;
         }
         self.plan.give_way_to(plan);
@@ -189,17 +211,56 @@ impl Recovery {
         let state = session.state_onwards().await?;
         let mut kept = session.snapshots(&state).await?;
         // Whoever finds the lost computer can still back up with it.
-        kept.retain(|kept| !kept.snapshot.is_ahead(planned_ms));
+        kept.retain(|kept| self.handover.is_some() || !kept.snapshot.is_ahead(planned_ms));
         let computers = LostComputer::all(session, &state, &kept).await?;
         let is_it = |it: &&LostComputer| self.plan.is_of(it) && it.last().snapshot.time_ms >= self.plan.backup_ms;
-        if let Some(lost) = computers.iter().find(is_it) {
+        let lost = computers.iter().find(is_it);
+        if let Some(lost) = lost.filter(|_| !self.plan.is_chosen) {
             let places = &self.plan.places;
-            let plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
+            let mut plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
+            // After a large loss the newer backup may be scrambled. So the older one comes in full, and stays.
+            let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
+            if is_suspect && self.ended_ms.is_none() {
+                return Ok(());
+            }
+            if is_suspect {
+                plan.notes.push("The files from before stay here, and their newer versions are put aside.".into());
+            }
             let new = Vec::from_iter(lost.main().snapshot.paths.iter().filter(|path| !self.plan.covers(path)));
             self.follow(plan);
+            if is_suspect {
+                self.plan.superseded.clear();
+            }
             self.new_folders.extend(new.into_iter().map(|path| self.plan.places.of(path)));
         }
-        self.provisional_ms.take_if(|_| state.freshness == Freshness::Current);
+        if state.freshness == Freshness::Current {
+            self.end_handover(session, lost).await?;
+            self.provisional_ms.take_if(|_| self.handover.is_none());
+        }
+        Ok(())
+    }
+
+    /// Retires the `old` computer if it has made its last backup, or if that will not come any more.
+    async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
+        let Some(handover) = &self.handover else { return Ok(()) };
+        let has_ended = old.is_some_and(LostComputer::has_made_last_backup);
+        let is_overdue = handover.is_overdue(session).await;
+        if !has_ended && !is_overdue && !old.is_some_and(|old| old.is_revoked) {
+            return Ok(());
+        }
+        let name = human::name(self.plan.host.as_bytes());
+        if !handover.retire(session).await? {
+            // A key for the night can never merge the old computer's last writes. Any other key tries again.
+            if session.may_remove().is_ok() && !is_overdue {
+                return Ok(());
+            }
+            self.plan.notes.push(format!("{name} is not shut out: see 'potluck device list', and revoke it."));
+        }
+        if !has_ended {
+            let date = human::date(self.plan.backup_ms);
+            self.plan.notes.push(format!("What has changed on {name} since {date} is only there."));
+        }
+        self.handover = None;
         Ok(())
     }
 

@@ -52,6 +52,8 @@ pub use self::local::choices::Choices;
 #[doc(hidden)]
 pub use self::local::copies::{Copies, KeptCopy};
 pub use self::local::home::{Home, HomeError, VaultFolder};
+#[doc(hidden)]
+pub use self::local::lineage::{Lineage, Retired, Twin};
 pub use self::local::previews::Preview;
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
@@ -419,6 +421,17 @@ impl Session {
         protection: Protection<'_>,
     ) -> Result<(Session, Recovered), SessionError> {
         setup::succession::succeed(env, folder, token, protection).await
+    }
+
+    /// Gives a folder that is set up a new device, by the vault's words. The former device stays valid.
+    #[doc(hidden)]
+    pub async fn renew(
+        env: &Environment,
+        folder: &VaultFolder,
+        words: VaultSecret,
+        protection: Protection<'_>,
+    ) -> Result<(), SessionError> {
+        setup::succession::renew(env, folder, words, protection).await
     }
 }
 

@@ -28,6 +28,7 @@ pub fn run(data: &[u8]) {
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
     let _ = Note::of(&Entry::inline(Kind::File, data.to_vec()));
+    let _ = Setup::of(&Entry { other: vec![(25, data.to_vec().into())], ..Entry::dir() }).map(Setup::encode);
     let _ = Commit::decode(data, container);
     let state = [b"potstate", data].concat();
     let _ = potluck_engine::copy::Saved::decode(&[&state[..], &potluck_proto::id::Digest::of(&state).0].concat());

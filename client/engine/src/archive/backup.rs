@@ -11,6 +11,7 @@ mod lock;
 mod parent;
 mod pass;
 mod related;
+mod relatives;
 mod screened;
 mod skipped;
 mod source;
@@ -27,6 +28,7 @@ use self::lock::Lock;
 use self::parent::find_parent;
 use self::pass::{Pass, Work};
 use self::related::Related;
+use self::relatives::Relatives;
 use self::screened::is_screened;
 pub use self::source::Source;
 use super::error::StoreError;
@@ -204,13 +206,19 @@ impl<'a> Backup<'a> {
             false => writer.know_chunks(true).await?,
         }
         reporter.report(Event::Phase(Phase::Transferring));
-        let kept = readable_snapshots(session, writer.base(), reporter).await?;
+        let mut kept = readable_snapshots(session, writer.base(), reporter).await?;
         if self.options.time_ms.is_none() {
             if let OwnClock::Wrong(_) = session.check_clock().await {
                 header.time_ms = session.now_ms().saturating_sub(started.begun.elapsed().as_millis() as u64);
             }
             header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
         }
+        let relatives = match self.setup {
+            Some(_) => Some(Box::pin(Relatives::find(session, writer.base(), &mut kept, header.time_ms)).await),
+            None => None,
+        };
+        let setup = relatives.as_ref().zip(self.setup.as_ref()).map(|(relatives, record)| relatives.add_to(record));
+        pass.setup.clone_from(&setup);
         let mut parent = find_parent(session, &kept, &header);
         if let (true, Some(last)) = (self.options.reread, &parent)
             && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
@@ -237,6 +245,7 @@ impl<'a> Backup<'a> {
                 let (rest, files) = writer.readable(&parent).await?;
                 reporter.report(Event::ParentDamaged { files });
                 (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));
+                pass.setup = setup;
                 let reader = session.reader(&writer.base().at(&rest)).with_catalog();
                 pass.run(&mut writer, &mut work, &reader).await?;
             }
@@ -251,6 +260,7 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
+            relatives.into_iter().for_each(|relatives| relatives.end(session));
             self.options.host.iter().for_each(|host| hosts::note(session, host));
         }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })

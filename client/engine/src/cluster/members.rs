@@ -73,7 +73,7 @@ impl Disconnected {
         if *revoked {
             return format!(
                 "this device may not use the vault any more ({last}): ask its owner for a new device token, and give \
-                 it to 'potluck vault join'"
+                 it to 'potluck vault join'. With the vault's words, 'potluck join --new-key' lets it in again"
             );
         }
         let all = format!("the cluster's {known} known nodes");

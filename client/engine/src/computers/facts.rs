@@ -1,5 +1,7 @@
 //! What a backup says of the computer that has made it. Only its signer is certain: a stolen guest can forge the rest.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use potluck_proto::encoding::Encoder;
 use potluck_proto::id::DeviceId;
@@ -7,7 +9,7 @@ use potluck_proto::id::DeviceId;
 use super::wish::Wish;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::Kind;
-use crate::vault::setup::{Setup, selection_id};
+use crate::vault::setup::{Setup, Trail, selection_id};
 
 /// Most entries that are searched for a snapshot's first folder.
 const ENTRIES: usize = 256;
@@ -52,19 +54,56 @@ impl BackupFacts {
         listed: &ListedSnapshot,
     ) -> Result<Option<Self>, SessionError> {
         let snapshot = &listed.snapshot;
-        let reader = session.reader(&state.at(snapshot)).with_catalog();
-        let mut scan = reader.scan(Bytes::new());
-        for _ in 0..ENTRIES {
-            let Some((_, entry)) = scan.next().await? else { break };
-            if entry.kind == Kind::Dir {
-                // A backup by hand inherits the record with the unchanged folder, and a new tag leaves it in place.
-                let setup = Setup::of(&entry).filter(|setup| match &setup.selection {
-                    Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),
-                    None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| mentions(setup, path)),
-                });
-                return Ok(setup.map(|setup| Self { wish: Wish::of(&setup), prunes: setup.prunes }));
-            }
-        }
-        Ok(None)
+        // A backup by hand inherits the record with the unchanged folder, and a new tag leaves it in place.
+        let setup = setup_in(session, state, listed).await?.filter(|setup| match &setup.selection {
+            Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),
+            None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| mentions(setup, path)),
+        });
+        Ok(setup.map(|setup| Self { wish: Wish::of(&setup), prunes: setup.prunes }))
     }
+}
+
+/// The record in a snapshot's first folder.
+pub(crate) async fn setup_in(
+    session: &Session,
+    state: &State,
+    listed: &ListedSnapshot,
+) -> Result<Option<Setup>, SessionError> {
+    let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
+    let mut scan = reader.scan(Bytes::new());
+    for _ in 0..ENTRIES {
+        let Some((_, entry)) = scan.next().await? else { break };
+        if entry.kind == Kind::Dir {
+            return Ok(Setup::of(&entry));
+        }
+    }
+    Ok(None)
+}
+
+/// A backup that has a computer's signature, but comes from a copy or an abandoned state of that computer.
+pub(crate) struct Stranger<'a> {
+    pub(crate) listed: &'a ListedSnapshot,
+    pub(crate) trail: Trail,
+}
+
+/// The recent backups by these devices whose trails have parted from the `own` one, the newest first.
+pub(crate) async fn strangers<'a>(
+    session: &Session,
+    state: &State,
+    snapshots: &'a [ListedSnapshot],
+    devices: &BTreeSet<DeviceId>,
+    own: &Trail,
+) -> Vec<Stranger<'a>> {
+    let is_unknown =
+        |it: &&ListedSnapshot| own.lacks(it.snapshot.time_ms) && signer_of(it).is_some_and(|by| devices.contains(&by));
+    let unknown = Vec::from_iter(snapshots.iter().rev().filter(is_unknown).take(Trail::LIMIT));
+    let mut strangers = Vec::new();
+    for listed in unknown {
+        match setup_in(session, state, listed).await {
+            Ok(Some(Setup { trail, .. })) if trail.has_parted_from(own) => strangers.push(Stranger { listed, trail }),
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%error, "cannot tell whether a backup is of a copy of its computer"),
+        }
+    }
+    strangers
 }

@@ -125,7 +125,7 @@ impl Notes {
     }
 
     /// Those that can be read now.
-    pub(super) async fn readable(session: &Session, state: &State) -> Result<Self, SessionError> {
+    pub(crate) async fn readable(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, true).await
     }
 
@@ -146,7 +146,7 @@ impl Notes {
     }
 
     /// The devices of each computer that has noted its own rule.
-    pub(super) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
+    pub(crate) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
         let nightly = |note: &Note| if let Note::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
         let owners = self.by_key.values().filter(|it| matches!(it.note, Note::Rule(_))).map(|it| it.about);
         owners.map(|owner| self.picked(&[owner].into(), nightly).into_iter().chain([owner]).collect()).collect()

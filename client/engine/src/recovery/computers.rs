@@ -1,4 +1,9 @@
-//! The other computers that have backed up into a vault, as their snapshots show them.
+//! The other computers that have backed up into a vault, with the backups that bring each of them back.
+//!
+//! The vault's notes say which devices make a computer. Where they are silent, as after version 0.4.0, the backups' own
+//! records join two keys. That can be forged, so it serves only here, where a person sees the result.
+
+mod twins;
 
 use std::collections::BTreeSet;
 
@@ -6,15 +11,20 @@ use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
 use crate::archive::paths::as_stored;
+use crate::computers::facts::{setup_in, signer_of};
+use crate::computers::notes::Notes;
+use crate::computers::own_devices;
 use crate::nightly::{Settings, masked};
-use crate::session::{ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
-use crate::vault::entry::Kind;
+use crate::session::{Copies, ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
 use crate::vault::path;
-use crate::vault::setup::Setup;
+use crate::vault::setup::{RecordedCopy, Setup, Trail};
 
 /// Most computers, and most lists of folders of each.
 const COMPUTERS: usize = 64;
 const LISTS: usize = 64;
+
+/// Most copies that a computer takes over.
+const COPIES: usize = 16;
 
 /// This computer's set-up, for its next snapshot. Every device of the vault can read that, so it has no password.
 #[must_use]
@@ -31,11 +41,16 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
     Setup {
         home: home.map(|home| as_stored(&home).to_string_lossy().into_owned()).unwrap_or_default(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
-        selection: None,
         prunes: vault.prunes_unasked().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
         choices: text("choices.json"),
         profile: text("nightly.toml"),
+        copies: Copies::of(vault)
+            .all
+            .into_iter()
+            .map(|(path, kept)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: kept.updated_ms })
+            .collect(),
+        ..Setup::default()
     }
 }
 
@@ -63,56 +78,113 @@ pub struct LostComputer {
     pub is_owners: bool,
     /// Its set-up, and the paths that this backs up. Versions before 0.4.0 recorded none.
     pub setup: Option<(Setup, Vec<Bytes>)>,
+    /// All its backups, the oldest first.
+    #[doc(hidden)]
+    pub backups: Vec<ListedSnapshot>,
+    /// Another computer has the same devices, as one is a copy of the other.
+    #[doc(hidden)]
+    pub has_twin: bool,
+    pub(super) trail: Trail,
+    /// The member has chosen its last backup.
+    pub(super) is_chosen: bool,
+    /// The id of a later backup that does not count for that reason.
+    pub(super) passed_over: Option<String>,
     /// Newest first. There is at least one.
     pub(super) lists: Vec<List>,
 }
 
-async fn setup_in(session: &Session, state: &State, kept: &ListedSnapshot) -> Result<Option<Setup>, SessionError> {
-    let reader = session.reader(&state.at(&kept.snapshot));
-    let mut scan = reader.scan(Bytes::new());
-    while let Some((_, entry)) = scan.next().await? {
-        if entry.kind == Kind::Dir {
-            return Ok(Setup::of(&entry));
-        }
+/// A backup's set-up, unless that is lost for good. The restore itself says what cannot be read.
+async fn readable_setup(
+    session: &Session,
+    state: &State,
+    kept: &ListedSnapshot,
+) -> Result<Option<Setup>, SessionError> {
+    match setup_in(session, state, kept).await {
+        Err(error) if is_loss(&error) && session.nodes_away().await.is_empty() => Ok(None),
+        setup => setup,
     }
-    Ok(None)
 }
 
 impl LostComputer {
     /// Those with one of these snapshots, which are sorted by time. The one that has backed up last comes first.
     pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
-        let (own, mut all) = (BTreeSet::from_iter(devices_of(session.folder())), Vec::<Self>::new());
-        let (table, vault) = (session.cluster().members().table(), session.vault_id());
+        let own = own_devices(session);
+        let noted = Notes::readable(session, state).await?.computers();
+        let table = session.cluster().members().table();
         let is_of_files = |kept: &&ListedSnapshot| {
             let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
             kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
         };
+        let mut all = Vec::<Self>::new();
         for kept in kept.iter().rev().filter(is_of_files) {
-            let device = kept.by.or(kept.snapshot.device);
-            let has_made = |it: &Self| device.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
+            let signer = signer_of(kept);
+            let has_made = |it: &Self| signer.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
             let number = all.iter().position(has_made).unwrap_or(all.len());
-            if device.is_some_and(|by| own.contains(&by)) || number == COMPUTERS {
+            if signer.is_some_and(|by| own.contains(&by)) || number == COMPUTERS {
                 continue;
             }
             if number == all.len() {
-                all.push(Self {
-                    devices: device.into_iter().collect(),
-                    is_owners: kept.by.is_none() || session.owns(kept),
-                    is_revoked: device.is_some_and(|device| table.has_revoked(vault, device)),
-                    setup: None,
-                    lists: Vec::new(),
-                });
+                let devices = noted.iter().find(|devices| signer.is_some_and(|by| devices.contains(&by)));
+                let devices = devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &own);
+                let is_revoked = signer.is_some_and(|by| table.has_revoked(session.vault_id(), by));
+                all.push(Self::without_backups(devices, is_revoked, kept.by.is_none() || session.owns(kept)));
             }
-            if all[number].add(kept, kept.snapshot.complete) && all[number].setup.is_none() {
-                // The restore itself says what cannot be read.
-                let setup = match setup_in(session, state, kept).await {
-                    Err(error) if is_loss(&error) && session.nodes_away().await.is_empty() => None,
-                    setup => setup?,
-                };
-                all[number].setup = setup.map(|setup| (setup, kept.snapshot.paths.clone()));
-            }
+            all[number].add_older(session, state, kept).await?;
         }
-        Ok(Self::joined(all, &own))
+        all.iter_mut().for_each(|computer| computer.backups.reverse());
+        Box::pin(twins::told_apart(session, state, Self::joined(all, &own))).await
+    }
+
+    fn without_backups(devices: BTreeSet<DeviceId>, is_revoked: bool, is_owners: bool) -> Self {
+        Self {
+            devices,
+            is_revoked,
+            is_owners,
+            setup: None,
+            backups: Vec::new(),
+            has_twin: false,
+            trail: Trail::default(),
+            is_chosen: false,
+            passed_over: None,
+            lists: Vec::new(),
+        }
+    }
+
+    /// The caller reverses the backups once it has added all.
+    async fn add_older(&mut self, session: &Session, state: &State, kept: &ListedSnapshot) -> Result<(), SessionError> {
+        self.backups.push(kept.clone());
+        if self.add(kept, kept.snapshot.complete)
+            && self.setup.is_none()
+            && let Some(setup) = readable_setup(session, state, kept).await?
+        {
+            self.trail = setup.trail.clone();
+            self.setup = Some((setup, kept.snapshot.paths.clone()));
+        }
+        Ok(())
+    }
+
+    /// The same computer with only these backups. There must be at least one.
+    async fn with(
+        &self,
+        session: &Session,
+        state: &State,
+        backups: Vec<&ListedSnapshot>,
+    ) -> Result<Self, SessionError> {
+        let mut computer = Self::without_backups(self.devices.clone(), self.is_revoked, self.is_owners);
+        for kept in backups.into_iter().rev() {
+            computer.add_older(session, state, kept).await?;
+        }
+        computer.backups.reverse();
+        Ok(computer)
+    }
+
+    /// As it was at one of its backups, which the member has `chosen`.
+    #[doc(hidden)]
+    pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
+        let earlier = self.backups.iter().take_while(|kept| kept.id != chosen.id).chain([chosen]).collect();
+        let then = self.with(session, state, earlier).await?;
+        let passed_over = Some(self.last().id.clone()).filter(|last| *last != chosen.id);
+        Ok(Self { is_chosen: true, passed_over, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
     }
 
     /// The devices that its set-up names. A device with fewer rights must not speak for others.
@@ -122,7 +194,7 @@ impl LostComputer {
     }
 
     /// Whether these are one computer's own key and its key for the night. Its set-up names both, if it has one.
-    fn is_twin_of(&self, other: &Self) -> bool {
+    fn is_one_with(&self, other: &Self) -> bool {
         let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.named());
         let are_two_kinds = self.last().by.is_some() != other.last().by.is_some() && self.is_owners && other.is_owners;
         are_two_kinds && self.host() == other.host() && admits(self, other) && admits(other, self)
@@ -133,13 +205,18 @@ impl LostComputer {
         let known = BTreeSet::from_iter(devices.iter().flat_map(|it| &it.devices).chain(own).copied());
         let mut all = Vec::<Self>::new();
         for older in devices {
-            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_twin_of(&older)) else {
+            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_one_with(&older)) else {
                 all.push(older);
                 continue;
             };
             let mut lists = [std::mem::take(&mut newer.lists), older.lists].concat();
             lists.sort_by_key(|list| std::cmp::Reverse(list.kept.snapshot.time_ms));
             lists.iter().for_each(|list| _ = newer.add(&list.kept, list.is_whole));
+            newer.backups.extend(older.backups);
+            newer.backups.sort_by_key(|kept| kept.snapshot.time_ms);
+            if newer.setup.is_none() {
+                newer.trail = older.trail;
+            }
             newer.devices.extend(older.devices);
             newer.setup = newer.setup.take().or(older.setup);
         }
@@ -163,6 +240,30 @@ impl LostComputer {
     #[must_use]
     pub fn last(&self) -> &ListedSnapshot {
         &self.lists[0].kept
+    }
+
+    /// Its only backup whose id begins with these four or more digits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn backup(&self, digits: &str) -> Option<&ListedSnapshot> {
+        let digits = digits.to_ascii_lowercase();
+        let mut fitting = self.backups.iter().filter(|kept| digits.len() >= 4 && kept.id.starts_with(&digits));
+        fitting.next().filter(|_| fitting.next().is_none())
+    }
+
+    /// The copies that it claims to have looked after.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn copies(&self) -> Vec<RecordedCopy> {
+        let last_ms = self.last().snapshot.time_ms;
+        let recorded = self.setup.iter().flat_map(|(setup, _)| &setup.copies).take(COPIES);
+        // A date in the future would put the reminder off for ever.
+        recorded.map(|it| RecordedCopy { updated_ms: it.updated_ms.min(Some(last_ms)), ..it.clone() }).collect()
+    }
+
+    /// Whether it has heard of its successor, and has completed a backup since.
+    pub(super) fn has_made_last_backup(&self) -> bool {
+        self.main().snapshot.complete && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
     }
 
     /// Its name.
@@ -201,11 +302,9 @@ mod tests {
         let devices = names.iter().map(|number| DeviceId([*number; 32]).to_string()).collect();
         let setup = (!names.is_empty()).then(|| (Setup { devices, ..Setup::default() }, paths));
         LostComputer {
-            devices: [id].into(),
-            is_revoked: false,
-            is_owners: true,
             setup,
             lists: vec![List { kept, is_whole: true }],
+            ..LostComputer::without_backups([id].into(), false, true)
         }
     }
 

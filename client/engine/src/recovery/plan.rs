@@ -10,11 +10,16 @@ use serde::{Deserialize, Serialize};
 use super::computers::{List, LostComputer};
 use super::places::{Places, below, usual_home};
 use crate::archive::size_of;
+use crate::computers::{LargeLoss, recent_losses};
 use crate::human;
 use crate::session::{Freshness, Session, SessionError, State};
+use crate::vault::setup::Trail;
 
 /// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
 const STALE_MS: u64 = 8 * 86_400_000;
+
+/// A large loss is named if it came at most so many milliseconds before the last backup.
+const RECENT_MS: u64 = 30 * 86_400_000;
 
 /// One backed-up path, and the snapshot that it comes from.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -47,6 +52,14 @@ pub struct Plan {
     #[doc(hidden)]
     #[serde(default)]
     pub is_stolen: bool,
+    /// The member has chosen this backup, so no later one may take its place.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub is_chosen: bool,
+    /// The recent large losses that its backup has suffered, the oldest first. The notes name them too.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub losses: Vec<LargeLoss>,
     pub(super) parts: Vec<Part>,
     /// The parts of earlier plans that this one has replaced.
     #[serde(default)]
@@ -54,6 +67,9 @@ pub struct Plan {
     /// The ids of the computer's devices. Version 0.4.0 saved none.
     #[serde(default)]
     devices: Vec<String>,
+    /// Tells the computer from a twin with the same devices.
+    #[serde(default)]
+    trail: Trail,
     /// When it was made, if the vault's state may not have been the newest.
     #[serde(skip)]
     pub(super) stale_ms: Option<u64>,
@@ -68,6 +84,34 @@ fn roots(list: &List, home: &[u8]) -> Vec<Vec<u8>> {
         paths.insert(0, home.to_vec());
     }
     paths
+}
+
+/// A computer's recent large losses. It adds a sentence on each to the `notes`.
+async fn losses_of(
+    session: &Session,
+    state: &State,
+    computer: &LostComputer,
+    notes: &mut Vec<String>,
+) -> Vec<LargeLoss> {
+    let mut losses = recent_losses(session, state, &computer.backups, &computer.devices).await.unwrap_or_else(|why| {
+        // Older backups that cannot be read must not keep anybody from this one.
+        notes.push(format!("It is not known whether earlier backups have files that this one has lost ({why})."));
+        Vec::new()
+    });
+    let last = computer.last();
+    losses.retain(|loss| {
+        loss.before.as_ref() != Some(&last.id) && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
+    });
+    notes.extend(losses.iter().filter_map(|loss| {
+        Some(format!(
+            "That computer lost {} after {}, deleted or overwritten. If that was not on purpose, the backup from \
+             before has them: 'potluck recover --backup {}'.",
+            human::count(loss.files, "file"),
+            human::date(loss.before_ms),
+            human::short(loss.before.as_ref()?)
+        ))
+    }));
+    losses
 }
 
 impl Plan {
@@ -129,6 +173,13 @@ impl Plan {
             }
             hiding = hiding.or((kept == main && *is_whole).then_some(list));
         }
+        let losses = Box::pin(losses_of(session, state, computer, &mut notes)).await;
+        notes.extend(computer.passed_over.as_ref().map(|newest| {
+            format!(
+                "Later changes do not come back. The newest backup has them: 'potluck restore {}'.",
+                human::short(newest)
+            )
+        }));
         let (host, backup_ms, paths) =
             (computer.host(), computer.last().snapshot.time_ms, parts.iter().map(|it| &it.path));
         let places = Places::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
@@ -140,6 +191,9 @@ impl Plan {
             notes,
             is_partial,
             is_stolen: false,
+            is_chosen: computer.is_chosen,
+            losses,
+            trail: computer.trail.clone(),
             parts,
             superseded: Vec::new(),
             devices: computer.devices.iter().map(ToString::to_string).collect(),
@@ -153,8 +207,20 @@ impl Plan {
     pub fn is_of(&self, computer: &LostComputer) -> bool {
         match self.devices.is_empty() {
             true => self.host == computer.host(),
+            false if self.trail.has_parted_from(&computer.trail) => false,
             false => computer.devices.iter().any(|device| self.devices.contains(&device.to_string())),
         }
+    }
+
+    /// Whether no newer backup may take its place. That of a stolen computer would be the thief's.
+    pub(super) fn is_final(&self) -> bool {
+        self.is_stolen || self.is_chosen
+    }
+
+    /// Counts its losses as files that do not come back, unless the member has chosen this backup.
+    #[doc(hidden)]
+    pub fn take_unasked(&mut self) {
+        self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
     }
 
     /// Whether a path of a snapshot lies in one of its parts.

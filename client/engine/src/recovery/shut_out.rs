@@ -10,6 +10,7 @@ use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
 use super::computers::LostComputer;
+use crate::computers::note_successor;
 use crate::session::{Session, SessionError, VaultFolder};
 
 /// What is still to be done about lost computers that were not stolen.
@@ -70,6 +71,9 @@ impl ShutOut {
                 Some(_) => {}
                 None => session.revoke_device(&device.name).await?,
             }
+        }
+        if !self.devices.is_empty() {
+            note_successor(session, &self.devices.iter().flat_map(|id| id.parse()).collect()).await?;
         }
         Ok(Some(devices.into_iter().map(|device| device.name).collect()))
     }

@@ -5,6 +5,7 @@ pub(super) mod choices;
 pub(super) mod copies;
 pub(super) mod disk_cache;
 pub mod home;
+pub(super) mod lineage;
 mod paper;
 pub(super) mod previews;
 mod recovery;

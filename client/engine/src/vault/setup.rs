@@ -16,6 +16,70 @@ const RECORD_LIMIT: usize = 10 << 10;
 /// Bytes of an entry that its own fields and the attribute's frame may take.
 const FRAME_LEN: usize = 64;
 
+/// The times at which one computer has begun its last nightly backups, in milliseconds since 1970. They only rise.
+///
+/// A copy of that computer has the same key, and perhaps the same name. But from then on each lacks the other's times.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Trail(Vec<u64>);
+
+impl Trail {
+    /// Most times that it keeps.
+    pub(crate) const LIMIT: usize = 32;
+
+    /// Most bytes that a backup adds to a record: two keys, and 20 digits and a comma for each time.
+    const ROOM: usize = 32 + 21 * Self::LIMIT;
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn push(&mut self, time_ms: u64) {
+        // After a clock was set back, twins must still get different numbers.
+        let after_last = self.0.last().filter(|last| **last >= time_ms).map(|it| it.saturating_add(1 + time_ms % 1000));
+        self.0.push(after_last.unwrap_or(time_ms));
+        self.0.drain(..self.0.len().saturating_sub(Self::LIMIT));
+    }
+
+    fn has(&self, time_ms: u64) -> bool {
+        self.0.contains(&time_ms)
+    }
+
+    /// Whether it reaches back to this time, and does not have it.
+    pub(crate) fn lacks(&self, time_ms: u64) -> bool {
+        self.0.first().is_some_and(|first| *first < time_ms) && !self.has(time_ms)
+    }
+
+    /// Whether the other's last backup is one of its own.
+    pub(crate) fn continues(&self, other: &Self) -> bool {
+        other.0.last().is_some_and(|last| self.has(*last))
+    }
+
+    /// Whether the other has backed up after this one had gone its own way. A computer that was restored from an image
+    /// has parted from its former self too, but that one never comes again.
+    pub(crate) fn is_rivalled_by(&self, other: &Self) -> bool {
+        let Some(&last) = other.0.last() else { return false };
+        self.lacks(last) && self.0.iter().any(|own| *own < last && other.lacks(*own))
+    }
+
+    /// Whether each has a backup that the other lacks.
+    pub(crate) fn has_parted_from(&self, other: &Self) -> bool {
+        let is_unknown_to = |one: &Self, other: &Self| one.0.last().is_some_and(|last| other.lacks(*last));
+        is_unknown_to(self, other) && is_unknown_to(other, self)
+    }
+}
+
+/// A copy that a computer looks after.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[doc(hidden)]
+pub struct RecordedCopy {
+    /// Its folder, as that computer's system writes it.
+    pub path: String,
+    /// When its last complete update began, in milliseconds since 1970.
+    pub updated_ms: Option<u64>,
+}
+
 /// A computer's set-up. Its reader must not trust it: a thief can write one too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -37,6 +101,13 @@ pub struct Setup {
     pub choices: Option<String>,
     /// The text of `nightly.toml`.
     pub profile: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) copies: Vec<RecordedCopy>,
+    #[serde(skip_serializing_if = "Trail::is_empty")]
+    pub(crate) trail: Trail,
+    /// The computer has heard of its successor, and backs up no more once this backup is complete.
+    #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_last: bool,
 }
 
 impl Setup {
@@ -47,8 +118,10 @@ impl Setup {
         loop {
             let record = serde_json::to_vec(&self).unwrap_or_default();
             let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|it| it.is_some());
+            let is_too_long = record.len() + Trail::ROOM > RECORD_LIMIT;
             match texts.max_by_key(|text| text.as_ref().map(String::len)) {
-                Some(longest) if record.len() > RECORD_LIMIT => (*longest, is_whole) = (None, false),
+                Some(longest) if is_too_long => (*longest, is_whole) = (None, false),
+                None if is_too_long && self.copies.pop().is_some() => is_whole = false,
                 _ => return (record.into(), is_whole),
             }
         }
@@ -58,6 +131,13 @@ impl Setup {
     pub(crate) fn with_selection(record: Bytes, paths: &[Bytes], tags: &[String]) -> Bytes {
         let selection = Some(selection_id(paths, tags));
         serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
+    }
+
+    /// Adds what only the backup itself knows to a record. [`Setup::encode`] has left room for it.
+    pub(crate) fn completed(record: &Bytes, trail: Trail, is_last: bool) -> Bytes {
+        let longer =
+            serde_json::from_slice(record).and_then(|setup| serde_json::to_vec(&Self { trail, is_last, ..setup }));
+        longer.map_or_else(|_| record.clone(), Bytes::from)
     }
 
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
@@ -101,6 +181,28 @@ mod tests {
         let json = r#"{"home":"/people/a","devices":[],"agent":null,"choices":null,"profile":"p"}"#;
         assert_eq!(entry.other, [(25, Bytes::from(json))]);
         assert_eq!(Setup::of(&entry), Some(setup));
+    }
+
+    #[test]
+    fn copies_and_the_trail_are_as_documented() {
+        let copies = vec![RecordedCopy { path: "/disk".into(), updated_ms: Some(1) }];
+        let record = Setup::completed(&Setup { copies, ..Setup::default() }.encode().0, Trail(vec![2, 3]), true);
+        assert!(record.ends_with(br#""copies":[{"path":"/disk","updated_ms":1}],"trail":[2,3],"last":true}"#));
+    }
+
+    #[test]
+    fn trails_part_only_if_both_go_on() {
+        let mut states = vec![Trail::default()];
+        for time_ms in (1..50).chain([9000, 50, 2]).chain(51..100) {
+            let mut next = states[states.len() - 1].clone();
+            next.push(time_ms);
+            assert!(states.iter().all(|earlier| !next.has_parted_from(earlier)), "a wrong clock makes no twin");
+            states.push(next);
+        }
+        assert!(Trail(vec![1, 2]).has_parted_from(&Trail(vec![1, 3])));
+        assert!(!Trail(vec![1, 2]).has_parted_from(&Trail(vec![3])), "it has only lost its file");
+        assert!(Trail(vec![1, 2]).is_rivalled_by(&Trail(vec![1, 3])));
+        assert!(!Trail(vec![1, 4, 5]).is_rivalled_by(&Trail(vec![1, 2, 3])), "the old one has not run since the move");
     }
 
     #[test]

@@ -103,7 +103,7 @@ pub(super) struct Pass<'a> {
     pub(super) earlier_gaps: Gaps,
     choices: Choices,
     /// The record of the set-up, until the first folder has taken it.
-    setup: Option<Bytes>,
+    pub(super) setup: Option<Bytes>,
     lacking: Vec<Lacking>,
     /// The paths that were reported as left out.
     reported: u64,
@@ -154,7 +154,7 @@ impl<'a> Pass<'a> {
             links: backup.source.links(),
             earlier_gaps: Gaps::default(),
             choices: Choices::of(backup.session.folder()),
-            setup: backup.setup.clone(),
+            setup: None,
             lacking: Vec::new(),
             reported: 0,
             logs: BTreeMap::new(),
@@ -406,7 +406,8 @@ impl<'a> Pass<'a> {
         let key = Bytes::from(found.key.clone());
         let setup = self.setup.take_if(|_| found.metadata.is_dir());
         let is_described = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();
-        let mut is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found) && is_described(old));
+        let is_unchanged = old.as_ref().is_some_and(|old| self.is_same(old, &found));
+        let mut is_same = is_unchanged && old.as_ref().is_some_and(is_described);
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
         if let Some(stored) = if is_same { &old } else { &known }
             && writer.has_lost(stored).await
@@ -446,7 +447,7 @@ impl<'a> Pass<'a> {
                 self.reading += 1;
             }
             Ok((mut entry, None)) => {
-                self.count(old.is_some(), known.is_some(), 0);
+                self.count(old.is_some(), known.is_some() || (is_unchanged && setup.is_some()), 0);
                 if let Some(known) = known.filter(|known| known.kind == Kind::File) {
                     Progress::add(&self.backup.progress.bytes_read, known.size);
                     (entry.size, entry.content) = (known.size, known.content);

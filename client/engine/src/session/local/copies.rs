@@ -85,6 +85,17 @@ impl Copies {
         })
     }
 
+    /// Looks after a copy of this computer's predecessor, which was last updated at that time.
+    pub fn inherit(vault: &VaultFolder, path: &Path, updated_ms: Option<u64>, now_ms: u64) -> io::Result<()> {
+        // A disk that is in use here already may be mounted below another user's name.
+        let is_alike = |own: &PathBuf| own.iter().rev().take(2).eq(path.iter().rev().take(2));
+        Self::change(vault, |all| {
+            if !all.keys().any(|own| own == path || (is_alike(own) && own.exists() && !path.exists())) {
+                all.insert(path.into(), KeptCopy { updated_ms, tried_ms: now_ms, ..KeptCopy::default() });
+            }
+        })
+    }
+
     /// Leaves one alone from now on. Returns whether it was chosen.
     pub fn forget(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
         Self::change(vault, |all| all.remove(path).is_some())

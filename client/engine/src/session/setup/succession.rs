@@ -1,10 +1,11 @@
-//! A new device takes over the folder of one that was revoked or has run out, with its staged changes and its cache.
+//! A new device takes over the folder of one that was revoked, has run out or was copied. Staged changes and cache stay.
 //!
 //! The new device is first set up in a folder of its own. So a token that turns out to be of no use changes nothing.
 
-use super::members_for;
+use super::{Wrap, admitted, members_for, owner_cert, prepare_owner};
 use crate::session::{Environment, Home, HomeError, Recovered, Session, SessionError, VaultFolder};
 use crate::vault::keyfile::Protection;
+use crate::vault::keys::VaultSecret;
 use crate::vault::token::DeviceToken;
 
 pub(in crate::session) async fn succeed(
@@ -36,4 +37,35 @@ pub(in crate::session) async fn succeed(
     let session = Session::open(env, folder, passphrase).await?;
     let state = session.state().await?;
     Ok((session, Recovered { state }))
+}
+
+pub(in crate::session) async fn renew(
+    env: &Environment,
+    folder: &VaultFolder,
+    words: VaultSecret,
+    protection: Protection<'_>,
+) -> Result<(), SessionError> {
+    folder.check_words(&words, (env.clock)())?;
+    let new = Home::at(folder.path().into()).vault("successor")?;
+    let wrap = Wrap::new(&protection);
+    let renewed = async {
+        let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
+        let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
+        let session = admitted(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
+        let locked = if session.guard().was_locked { session.lock(protection).await } else { Ok(()) };
+        let table = session.cluster().members().table().to_wire();
+        session.close().await;
+        locked?;
+        folder.add_members(&table)?;
+        Ok::<_, SessionError>(folder.take_device(&new)?)
+    };
+    let tidy = || match new.path().exists() {
+        true => std::fs::remove_dir_all(new.path()).map_err(|source| HomeError::Io { path: new.path().into(), source }),
+        false => Ok(()),
+    };
+    // An attempt that has failed or was stopped may have left the words in the new key file.
+    tidy()?;
+    let renewed = renewed.await;
+    tidy()?;
+    renewed
 }

@@ -192,19 +192,28 @@ pub(in crate::session) async fn revoke(session: &Session, names: &[&str], rekeys
 }
 
 pub(in crate::session) async fn retire_device(session: &Session, device: DeviceId) -> Result<bool, SessionError> {
-    let secret = session.secret()?;
-    session.writer().await?.begin().await?;
-    if session.read_heads().await?.heads.iter().any(|head| head.device.device() == device) {
-        return Ok(false);
-    }
-    if session.inner.keyring.follow()?.is_some() {
-        // The next index has the chunks that this machine inherits.
-        session.inner.folder.forget_chunks()?;
-    }
-    session.publish(&[Revocation::retire(&secret.signing(), device)]).await.map(|()| true)
+    session.publish_retirement(session.sign_retirement(device)?).await
 }
 
 impl Session {
+    /// Needs the words. The result can be published later, without them.
+    pub(crate) fn sign_retirement(&self, device: DeviceId) -> Result<Revocation, SessionError> {
+        Ok(Revocation::retire(&self.secret()?.signing(), device))
+    }
+
+    /// Returns false, and retires nothing, if the device's last writes cannot be merged now.
+    pub(crate) async fn publish_retirement(&self, retirement: Revocation) -> Result<bool, SessionError> {
+        self.writer().await?.begin().await?;
+        if self.read_heads().await?.heads.iter().any(|head| head.device.device() == retirement.device()) {
+            return Ok(false);
+        }
+        if self.inner.keyring.follow()?.is_some() {
+            // The next index has the chunks that this machine inherits.
+            self.inner.folder.forget_chunks()?;
+        }
+        self.publish(&[retirement]).await.map(|()| true)
+    }
+
     /// The name of a device that is revoked and still has the newest keys. Nothing is written while there is one.
     pub(crate) fn revoked_key_holder(&self) -> Result<Option<String>, SessionError> {
         let keyring = &self.inner.keyring;
