@@ -111,6 +111,20 @@ const stories = {
     await inspect(page, "way-recovered", "light");
     await forgets(paper[0].split(" "));
   },
+  async replaces(paper) {
+    await way("This computer replaces my old one");
+    await go();
+    await typesWords(paper);
+    await screen("Which computer does this one replace", "replaced");
+    await go();
+    await screen("Your files come back", "loss");
+    await page.getByLabel("before the loss of 13 files").check();
+    await go();
+    await says(page, "setup-body", "Later changes do not come back");
+    await go();
+    await arrives(5);
+    await says(page, "recovery", "From cat-pc: 13 files");
+  },
   async another(paper) {
     await way("This is another computer");
     await go();

@@ -71,7 +71,7 @@ loses() {
     mv "home/$1" "lost-$1"
 }
 
-# cat_is_lost: Cat has joined, chosen her settings, backed up, and lost her computer.
+# cat_is_lost [WORD...]: Cat has joined, chosen her settings, run that command, backed up, and lost her computer.
 cat_is_lost() {
     house cat
     has cat Documents/letter.txt 'Dear all'
@@ -81,10 +81,23 @@ cat_is_lost() {
     sed -i "s|^exclude-path = \[|&\"$here/home/cat/Downloads\", |; 1i before = 'touch ~/ran'" home/cat/keys/default/nightly.toml
     at cat potluck agent set --every 4h
     sed -i 's|^webhook = .*|webhook = "http://127.0.0.1:9/hook"|' home/cat/keys/default/agent.toml
+    [ $# = 0 ] || at cat potluck "$@"
     backs_up cat
     loses cat
     house kate
     has kate .bashrc 'the new computer'
+}
+
+# cat_is_ruined: Cat's last backup has lost her 12 photos, and has a scrambled letter. Kate's computer is new.
+cat_is_ruined() {
+    house cat
+    house kate
+    has cat Docs/letter 'Dear all'
+    at cat sh -c 'seq 12 | split -l1 -d - Docs/photo'
+    joins cat --folder Docs
+    rm home/cat/Docs/photo*
+    has cat Docs/letter 'Pay me'
+    backs_up cat
 }
 
 # kate_has_it_all: the files and the settings are in her home, and the next backup has run.

@@ -4,7 +4,8 @@ source "$cases/recovering.bash"
 
 case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     club
-    cat_is_lost
+    install -d -o 65534 disk
+    cat_is_lost copy "$here/disk/c"
     rm lost-cat/ran
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
     says 'cat-pc is shut out'
@@ -12,6 +13,7 @@ case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     kate_has_it_all
     ends 1 grep before home/kate/keys/default/nightly.toml
     ends 4 at kate potluck vault sheet
+    eventually eval "at kate potluck snapshots --from '$here/disk/c' --words '$here/cat.txt' | grep kate-pc"
     # A second run brings nothing back that was deleted since.
     rm home/kate/Documents/letter.txt
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"

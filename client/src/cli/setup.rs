@@ -48,6 +48,9 @@ pub(super) struct Join {
     /// The token from 'potluck invite', or the code from 'potluck device add' on another computer of yours; - reads it
     /// from standard input. Without one, you are asked
     token: Vec<String>,
+    /// Give this computer a key of its own, if it was copied from another one or was replaced. It needs your words
+    #[arg(long, conflicts_with = "token")]
+    new_key: bool,
     #[command(flatten)]
     pub(super) setup: Setup,
 }
@@ -148,8 +151,12 @@ fn needs_terminal(yes: bool) -> Result<(), Usage> {
     if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
 }
 
-pub(super) async fn join(context: &Context<'_>, Join { token, setup }: Join) -> anyhow::Result<ExitCode> {
-    let way = if token.is_empty() { Way::Unsaid } else { Way::of_token(&prompt::token(&token)?)? };
+pub(super) async fn join(context: &Context<'_>, Join { token, new_key, setup }: Join) -> anyhow::Result<ExitCode> {
+    let way = match token.is_empty() {
+        true if new_key => Way::NewKey,
+        true => Way::Unsaid,
+        false => Way::of_token(&prompt::token(&token)?)?,
+    };
     Box::pin(set_up(context, setup, way)).await
 }
 

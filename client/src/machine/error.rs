@@ -38,8 +38,11 @@ pub(crate) enum MachineError {
     #[error("the words alone do not say where your club is")]
     NoAddress,
     /// It has a line for each computer with backups.
-    #[error("say which computer is lost, with --computer NAME or the digits before it. These have backups:{0}")]
+    #[error("say which computer you mean, with --computer NAME or the digits before it. These have backups:{0}")]
     WhichComputer(String),
+    /// It has a line for each of a computer's backups.
+    #[error("name one of that computer's backups by the digits before it:{0}")]
+    WhichBackup(String),
     #[error("the thief is shut out, but that computer has no backup from before that time")]
     NoBackupBefore,
     #[error("no file was brought back, and no backup is planned")]
@@ -127,6 +130,7 @@ impl MachineError {
             | Self::NoAddress
             | Self::RecoveryBegun
             | Self::WhichComputer(_)
+            | Self::WhichBackup(_)
             | Self::FounderGivesNothing
             | Self::HasTimer
             | Self::NodeOfOtherCluster

@@ -16,7 +16,7 @@ use super::node::OwnNode;
 use super::retiring::Retiring;
 use crate::ExitCode;
 use crate::cluster::Members;
-use crate::session::{Session, SessionError, VaultFolder};
+use crate::session::{Lineage, Session, SessionError, VaultFolder};
 
 /// This machine before a leave.
 pub(crate) struct Leave<'a> {
@@ -132,6 +132,7 @@ impl CheckedLeave<'_> {
             // The vault may know no node but this one.
             vault.add_members(&members).map_err(MachineError::from)?;
             nightly.remove(*host)?;
+            Lineage::part_with_key(vault).map_err(MachineError::from)?;
         }
         if let Some(session) = ending {
             let retiring = Retiring::of(session.folder());

@@ -1,4 +1,4 @@
-//! The ways in: a new member, another computer of a member, and the successor of a lost one.
+//! The ways in: a new member, another computer of a member, and the successor of a lost or an old one.
 //!
 //! [`set_up`] holds their order, their defaults and the checks of each answer. A [`Guide`] only presents the questions.
 //! Nothing is changed before the last question about space, and a run that is stopped can be repeated.
@@ -8,6 +8,7 @@ mod folders;
 mod guide;
 mod inherit;
 mod lost;
+mod planning;
 mod shut_out;
 mod space;
 mod words;
@@ -25,9 +26,11 @@ use potluck_proto::text::{bare, same_name};
 
 pub(crate) use self::door::{in_the_house, second_door};
 use self::folders::Belongings;
-pub(crate) use self::guide::{Answer, Choice, Guide, Listed, Outlook, Plan, Question};
+pub(crate) use self::guide::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
 use self::guide::{Asker, refuse};
 use self::lost::Found;
+pub(crate) use self::lost::{named_computer, which_computer};
+pub(crate) use self::planning::as_of;
 use super::error::{MachineError, step};
 use super::host::{Host, Notice};
 use super::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
@@ -49,6 +52,10 @@ pub(crate) enum Way {
     Another(Option<Code>),
     /// It takes the place of a lost one.
     Lost,
+    /// It takes the place of one that still works.
+    Replaces,
+    /// It is set up, but its key is another computer's too, or is retired.
+    NewKey,
 }
 
 /// What `potluck device add` prints.
@@ -84,6 +91,10 @@ pub(crate) struct Wishes {
 pub(crate) struct Loss {
     /// Its name, the beginning of its last snapshot's id, or "none".
     pub(crate) computer: Option<String>,
+    /// The beginning of the id of the backup that is to come back. Default: the last.
+    pub(crate) backup: Option<String>,
+    /// It is not lost, but replaced.
+    pub(crate) still_works: bool,
     pub(crate) is_stolen: bool,
     /// When it was last safe, in milliseconds since 1970.
     pub(crate) since_ms: Option<u64>,
@@ -182,6 +193,8 @@ pub(crate) async fn set_up<'a, G: Guide>(
         Way::Invited(token) => (Admission::Invited(token), None),
         Way::Another(Some(code)) => words::use_code(host, code).await.map(|()| (Admission::Known, None))?,
         Way::Another(None) => (Admission::Known, Some(Box::pin(lost::add(host, asker, wishes)).await?)),
+        Way::Replaces => (Admission::Known, Some(Box::pin(lost::replace(host, asker, wishes)).await?)),
+        Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
         Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
     };
     let join = survey(admission.clone())?;
@@ -213,6 +226,7 @@ fn choose_way<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Way, G:
     asker.until(Question::Way, |answer| match answer.way {
         Some(Choice::Found) => Ok(Way::Found),
         Some(Choice::Lost) => Ok(Way::Lost),
+        Some(Choice::Replaces) => Ok(Way::Replaces),
         Some(Choice::Another) if answer.text.trim().is_empty() => Ok(Way::Another(None)),
         Some(Choice::Another | Choice::Invited) => Way::of_token(&answer.text),
         None => refuse("choose one of the ways"),

@@ -68,6 +68,13 @@ case_a_lost_computer_and_a_second_one() {
     backs_up kate
 }
 
+case_a_replacement_goes_back_to_before_a_loss() {
+    club
+    cat_is_ruined
+    browses kate replaces "$(words cat)" "$(outside ann)"
+    same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
+}
+
 case_a_founder_prints_two_papers() {
     needs setpriv hostname
     lab

@@ -14,7 +14,7 @@ use crate::cli::context::Context;
 use crate::cli::profile::ProfileRun;
 use crate::cli::{Hosted, gaps, os, signalled};
 use crate::machine::agent_folder::AgentFolder;
-use crate::session::{Environment, Session, SessionError};
+use crate::session::{Environment, Lineage, Session, SessionError};
 use crate::tasks::housekeeping::Housekeeping;
 use crate::vault::gaps::GapKind;
 use crate::{ExitCode, human};
@@ -35,7 +35,8 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     journal.write(&vault)?;
 
     let mut report = ProfileRun { context, path, is_agents: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
-    let facts = StepFacts { has_work: true, lacks_key: lacks_key(&vault), awaits_files: Recovery::is_pending(&vault) };
+    let has_work = Lineage::of(&vault).retired.is_none();
+    let facts = StepFacts { has_work, lacks_key: lacks_key(&vault), awaits_files: Recovery::is_pending(&vault) };
     let housekeeping = report.plan(StepKind::Housekeeping, facts);
     report.enter_outcome(&mut journal, clock());
     journal.detail(report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::line));

@@ -16,6 +16,7 @@ use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
 use crate::cli::{exit_code, failure, signalled};
 use crate::machine::scheduled::had_nightly;
+use crate::session::Lineage;
 use crate::{ExitCode, human};
 
 const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
@@ -51,7 +52,12 @@ impl ProfileRun<'_> {
             _ => Profile::load(self.path)?,
         };
         let steps = Step::all(&profile, options)?;
-        report.is_idle = self.is_agents && profile.backup().is_ok_and(|backup| !backup.has_files());
+        let is_retired = nightly.as_ref().is_some_and(|(_, vault)| Lineage::of(vault).retired.is_some());
+        anyhow::ensure!(
+            self.is_agents || !is_retired,
+            "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
+        );
+        report.is_idle = is_retired || (self.is_agents && profile.backup().is_ok_and(|backup| !backup.has_files()));
         let is_idle = report.is_idle;
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
         if let (Ok(_), Some(command)) =

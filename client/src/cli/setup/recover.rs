@@ -48,6 +48,12 @@ pub(crate) struct Recover {
     /// The lost computer, if several have backups. With 'none', no files come back
     #[arg(long, value_name = "NAME")]
     computer: Option<String>,
+    /// Bring this backup back, and not the last one. With 'list', it shows that computer's backups
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// The old computer still works: it makes a last backup, which comes over too, and is then retired
+    #[arg(long, conflicts_with = "stolen")]
+    replace: bool,
     /// Put the files into this folder. Default: your home folder
     #[arg(long, short, value_name = "DIR")]
     target: Option<PathBuf>,
@@ -68,7 +74,7 @@ pub(crate) struct Recover {
 }
 
 impl Recover {
-    /// Whether the flags ask for nothing but this plan. A theft always needs the words.
+    /// Whether the flags ask for nothing but this plan. A theft and another backup always need the words.
     fn agrees_with(&self, plan: &Plan) -> bool {
         let is_its_home = |target: &PathBuf| {
             // The target's disk may be absent.
@@ -77,7 +83,7 @@ impl Recover {
             real.is_ok_and(|real| real == plan.places.home)
         };
         let is_its_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
-        !self.stolen && is_its_computer && self.target.as_ref().is_none_or(is_its_home)
+        !self.stolen && self.backup.is_none() && is_its_computer && self.target.as_ref().is_none_or(is_its_home)
     }
 }
 
@@ -120,7 +126,14 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     }
     needs_terminal(args.yes)?;
     let words = args.sheet.as_deref().or(context.options.words.as_deref());
-    let loss = Loss { computer: args.computer, is_stolen: args.stolen, since_ms: args.since, target: args.target };
+    let loss = Loss {
+        computer: args.computer,
+        is_stolen: args.stolen,
+        since_ms: args.since,
+        target: args.target,
+        backup: args.backup,
+        still_works: args.replace,
+    };
     let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
     let wishes = Wishes { asks: !args.yes, no_service: args.no_service, secrets, loss, ..Wishes::default() };
     let guide = Terminal { context, yes: args.yes, words, sheet: None, locks: false, no_passphrase: false };
@@ -172,6 +185,9 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
         if recovery.ended_ms.is_some() && (is_whole || retry_ms.is_none_or(has_tried)) {
             drop(meter);
             let next = match recovery.is_provisional() {
+                true if recovery.awaits_last_backup() => {
+                    "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
+                }
                 true => "Machines that are off may know a newer backup. Its files follow once they are on.",
                 false if is_whole => "This computer's own backups have begun.",
                 false => "This computer's own backups have begun, and each of them tries the missing files again.",

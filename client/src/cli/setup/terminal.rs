@@ -16,16 +16,17 @@ use crate::human;
 use crate::machine::host::Passphrase;
 use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
-use crate::machine::ways::{Answer, Choice, Guide, Listed, Outlook, Plan, Question};
+use crate::machine::ways::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
 use crate::session::VaultFolder;
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
 
-const WAYS: [(Choice, &str); 4] = [
+const WAYS: [(Choice, &str); 5] = [
     (Choice::Invited, "I have an invitation."),
     (Choice::Another, "This is another computer of mine."),
     (Choice::Lost, "I have lost my computer, and want my files back."),
     (Choice::Found, "I start a club."),
+    (Choice::Replaces, "This computer replaces my old one, which still works."),
 ];
 
 /// The guide, with the flags that say how it presents things.
@@ -62,13 +63,18 @@ fn way(answer: &mut Answer) -> anyhow::Result<()> {
     *answer.text = match way {
         Choice::Invited => line("Paste the invitation", "")?,
         Choice::Another => line("Paste the code from your first computer, or press Enter to type your 24 words", "")?,
-        Choice::Lost | Choice::Found => String::new(),
+        Choice::Lost | Choice::Replaces | Choice::Found => String::new(),
     };
     answer.way = Some(way);
     Ok(())
 }
 
-fn computer(answer: &mut Answer, computers: &[Listed], (asks_which, asks_theft): (bool, bool)) -> anyhow::Result<()> {
+fn computer(
+    answer: &mut Answer,
+    computers: &[Listed],
+    (asks_which, asks_theft): (bool, bool),
+    replaces: bool,
+) -> anyhow::Result<()> {
     if asks_which {
         eprintln!("\nThese computers have backups:");
         for (number, Listed { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
@@ -76,10 +82,11 @@ fn computer(answer: &mut Answer, computers: &[Listed], (asks_which, asks_theft):
             let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
             eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::within(&folders, 200));
         }
-        eprintln!("  0  None is lost: this is another computer of mine.");
-        answer.computer = number("Which one is lost?", (0, computers.len()), computers.len() == 1)?.checked_sub(1);
+        eprintln!("  0  None: this is another computer of mine.");
+        let question = if replaces { "Which one does this computer replace?" } else { "Which one is lost?" };
+        answer.computer = number(question, (0, computers.len()), computers.len() == 1)?.checked_sub(1);
     }
-    let is_lost = !asks_which || answer.computer.is_some();
+    let is_lost = !replaces && (!asks_which || answer.computer.is_some());
     answer.yes =
         is_lost && (!asks_theft || prompt::yes("Was it stolen, or infected? Then it is shut out at once.", false)?);
     if answer.yes {
@@ -87,6 +94,19 @@ fn computer(answer: &mut Answer, computers: &[Listed], (asks_which, asks_theft):
             line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?;
     }
     Ok(())
+}
+
+/// Offers the backups from before each large loss. `None` stays with the last backup.
+fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
+    let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
+    eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
+    for (number, ListedBackup { time_ms, lost_after, .. }) in (2..).zip(&offers) {
+        let files = human::count(lost_after.unwrap_or_default(), "file");
+        eprintln!("  {number}  The backup of {}, before the loss of {files}.", human::date(*time_ms));
+    }
+    // Each choice lacks something that the other has, so Enter chooses none.
+    let chosen = number("Which backup do you want?", (1, offers.len() + 1), false)?;
+    Ok(chosen.checked_sub(2).map(|at| offers[at].id.clone()))
 }
 
 fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &Plan) -> String {
@@ -135,6 +155,12 @@ impl Terminal<'_> {
         } else {
             eprintln!("{}", plan_text(plan))
         }
+        if !self.yes && plan.asks_backup {
+            answer.backup = backup_before_loss(plan)?;
+            if answer.backup.is_some() {
+                return Ok(());
+            }
+        }
         if is_short {
             screen.warn(format!("only {} are free there, so the disk will be full first", human::size(plan.free)));
         }
@@ -148,7 +174,8 @@ impl Terminal<'_> {
             plan.commands.lines().for_each(|line| eprintln!("    {line}"));
             answer.commands = prompt::yes("Did you write them, and may they run here?", false)?;
         }
-        let question = if plan.is_shut_out { "Begin?" } else { "Begin, and shut the lost computer out?" };
+        let question =
+            if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
         answer.yes = self.yes || !answer.text.is_empty() || prompt::yes(question, true)?;
         Ok(())
     }
@@ -181,8 +208,8 @@ impl Guide for Terminal<'_> {
                 answer.address = line("Another address, or Enter to try again", "")?
             }
             Question::Address => answer.address = line("An address from your sheet (what stands behind the @)", "")?,
-            Question::Computer { computers, asks_which, asks_theft } => {
-                computer(&mut answer, computers, (asks_which, asks_theft))?;
+            Question::Computer { computers, asks_which, asks_theft, replaces } => {
+                computer(&mut answer, computers, (asks_which, asks_theft), replaces)?;
             }
             Question::Recovery(plan) => self.recovery(&mut answer, plan)?,
             Question::Folders { name, folders } => {

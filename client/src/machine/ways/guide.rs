@@ -49,9 +49,11 @@ pub(crate) enum Question<'a> {
     Words { needs_address: bool },
     /// A member's `address`.
     Address,
-    /// The number of the lost `computer`, if any, whether it was stolen (`yes`), and since when as `text`.
-    Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool },
-    /// Whether to begin (`yes`), and whether the profile's `commands` may run. Or another home folder as `text`.
+    /// The number of the lost `computer`, if any, whether it was stolen (`yes`), and since when as `text`. If this one
+    /// `replaces` it, it is not lost.
+    Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool, replaces: bool },
+    /// Whether to begin (`yes`), and whether the profile's `commands` may run. Or another home folder as `text`,
+    /// or the id of another `backup`.
     Recovery(&'a Plan),
     /// The person's name as `text`, and the `folders` without the `skipped` ones. Each is asked for if it has a
     /// default here.
@@ -74,6 +76,7 @@ pub(crate) enum Choice {
     Invited,
     Another,
     Lost,
+    Replaces,
     Found,
 }
 
@@ -88,6 +91,7 @@ pub(crate) struct Answer {
     pub(crate) folders: Vec<String>,
     pub(crate) skipped: Vec<PathBuf>,
     pub(crate) computer: Option<usize>,
+    pub(crate) backup: Option<String>,
     pub(crate) yes: bool,
     pub(crate) commands: bool,
 }
@@ -109,6 +113,16 @@ pub(crate) struct Listed {
     pub(crate) remark: Option<&'static str>,
 }
 
+/// One of a computer's backups.
+#[derive(Serialize)]
+pub(crate) struct ListedBackup {
+    pub(crate) id: String,
+    pub(crate) time_ms: u64,
+    pub(crate) bytes: u64,
+    /// The files of the large loss that came after it, if the plan lacks them.
+    pub(crate) lost_after: Option<u64>,
+}
+
 /// What a recovery is going to do.
 #[derive(Serialize)]
 pub(crate) struct Plan {
@@ -116,6 +130,12 @@ pub(crate) struct Plan {
     pub(crate) time_ms: u64,
     /// If not, the lost computer is shut out when the recovery begins.
     pub(crate) is_shut_out: bool,
+    /// The old computer still works, and is shut out only after its last backup.
+    pub(crate) replaces: bool,
+    /// All that can be chosen, the newest first.
+    pub(crate) backups: Vec<ListedBackup>,
+    /// The member must say whether to go back to before a large loss.
+    pub(crate) asks_backup: bool,
     /// Sentences on what does not come back.
     pub(crate) notes: Vec<String>,
     /// Each folder as it was, and its place here.

@@ -2,7 +2,7 @@
 //!
 //! A stolen computer can record anything. So only the keys that choose files and speeds are taken without a question.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use potluck_engine::nightly::{Profile, Settings};
 use potluck_engine::recovery::{LostComputer, Places};
@@ -16,8 +16,9 @@ use crate::machine::agent;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase};
 use crate::machine::nightly::Nightly;
-use crate::session::{Choices, VaultFolder};
+use crate::session::{Choices, Copies, VaultFolder};
 use crate::tasks::waiting;
+use crate::vault::setup::RecordedCopy;
 use crate::{human, os};
 
 /// The profile's keys above its sections and under `[backup]` that can do no harm.
@@ -44,6 +45,9 @@ pub(super) struct Inheritance {
     folders: Vec<PathBuf>,
     settings: Option<Settings>,
     choices: Option<Choices>,
+    /// Its copies that go on here, and those that the member must name again.
+    copies: Vec<RecordedCopy>,
+    ended_copies: Vec<RecordedCopy>,
     /// The text of its profile, the harmless part of that, and the rest.
     profile: Option<String>,
     plain: Table,
@@ -127,7 +131,10 @@ impl Inheritance {
             let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
             *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
         }
-        Self { folders, settings, choices, profile: profile.map(|(text, _)| text), plain, rest }
+        // The agent writes only where it finds a copy of this vault. But even a look can reach a thief's server.
+        let goes_on = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
+        let (copies, ended_copies) = lost.copies().into_iter().partition(goes_on);
+        Self { folders, settings, choices, copies, ended_copies, profile: profile.map(|(text, _)| text), plain, rest }
     }
 
     /// What comes back, and what does not.
@@ -152,7 +159,14 @@ impl Inheritance {
         };
         let schedule =
             schedule.unwrap_or("That backup has no hours and no notices in it: set them again on your page.".into());
-        [schedule].into_iter().chain(rules).collect()
+        let name = |copy: &RecordedCopy| human::name(copy.path.as_bytes());
+        let copies =
+            self.copies.iter().map(|it| format!("The copy in {} goes on whenever its disk is there.", name(it)));
+        let ended = self
+            .ended_copies
+            .iter()
+            .map(|it| format!("The copy in {} ends, until you name it again with 'potluck copy DIR'.", name(it)));
+        [schedule].into_iter().chain(rules).chain(copies).chain(ended).collect()
     }
 
     /// The settings that the member must see first, as they would stand in the files.
@@ -175,6 +189,10 @@ impl Inheritance {
         // Folders of a recovery that was begun with another target have no files yet.
         let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
         self.folders.extend(own);
+        for RecordedCopy { path, updated_ms } in &self.copies {
+            Copies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
+                .map_err(step("the list of copies is not saved"))?;
+        }
         if nightly.has_run() {
             return Ok(self.folders);
         }

@@ -1,32 +1,31 @@
 //! The way back after a computer is lost: which one it was, shutting it out, and the plan for its files.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use potluck_engine::recovery::{self, LostComputer, Recovery};
+use potluck_engine::computers::note_successor;
+use potluck_engine::recovery::{LostComputer, Recovery};
 use potluck_proto::durable;
 use potluck_proto::text::{bare, same_name};
 
-use super::guide::{Answer, Asker, Guide, Listed, Plan, Question, refuse};
-use super::inherit::Inheritance;
+use super::guide::{Answer, Asker, Guide, Listed, Question, refuse};
+use super::planning::{Agreed, Planning};
 use super::shut_out::{lock, lock_out, retire};
-use super::{Loss, Wishes, folders, words};
+use super::{Loss, Wishes, words};
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent::OwnAgent;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::error::{MachineError, step, unwritten};
-use crate::machine::host::{Host, Notice, Passphrase};
-use crate::machine::join::note_sheet_shown;
+use crate::machine::host::{Host, Notice, Passphrase, refuse_sudo};
+use crate::machine::join::{PassphraseUse, note_sheet_shown, protection};
 use crate::machine::nightly::Nightly;
-use crate::machine::node::free_in;
-use crate::session::{Choices, ListedSnapshot, Session, State, VaultFolder};
+use crate::session::{Choices, Lineage, ListedSnapshot, Session, SessionError, State, VaultFolder};
 use crate::tasks::status::doubts;
 use crate::tasks::theft::LockedOut;
 use crate::tasks::waiting;
 use crate::vault::gaps::GapKind;
+use crate::vault::keyfile::KeyfileError;
 use crate::{dates, human};
-
-const GOES_ON: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
 
 /// A vault that was found by its words.
 pub(super) struct Found {
@@ -40,6 +39,44 @@ pub(super) struct Found {
 pub(super) async fn add<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Found, G::Error> {
     let loss = Loss { computer: Some("none".into()), ..Loss::default() };
     recover(host, asker, &Wishes { loss, lock: wishes.lock, ..Wishes::default() }, None).await
+}
+
+/// Makes this computer the successor of one that still works.
+pub(super) async fn replace<G: Guide>(
+    host: Host<'_>,
+    asker: &Asker<'_, G>,
+    wishes: &Wishes,
+) -> Result<Found, G::Error> {
+    let loss = Loss { still_works: true, ..wishes.loss.clone() };
+    recover(host, asker, &Wishes { loss, lock: wishes.lock, ..Wishes::default() }, None).await
+}
+
+/// Gives this computer a key of its own. It revokes nothing, as a twin goes on with the former keys.
+pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Result<Found, G::Error> {
+    refuse_sudo()?;
+    let vault = &host.folder().map_err(MachineError::from)?;
+    let passphrase = match vault.needs_passphrase().map_err(MachineError::from)? {
+        Some(true) => asker.guide.passphrase(PassphraseUse::Opening, vault, false)?,
+        _ => None,
+    };
+    let words = asker.guide.words(false)?;
+    let renewed = Box::pin(async {
+        // A slip must not become the new key's passphrase.
+        if passphrase.as_ref().map_or(Ok(false), |typed| vault.refuses(typed))? {
+            return Err(SessionError::from(KeyfileError::WrongPassphrase).into());
+        }
+        let _turn = AgentFolder::of(host.home).turn(vault).map_err(step("a backup is running: try again after it"))?;
+        Session::renew(host.environment, vault, words.clone(), protection(&passphrase)).await?;
+        let nightly = vault.nightly_home();
+        if nightly.path().exists() {
+            std::fs::remove_dir_all(nightly.path()).map_err(unwritten(nightly.path()))?;
+        }
+        Lineage::part_with_key(vault).map_err(unwritten(vault.path()))?;
+        note_sheet_shown(vault)
+    });
+    waiting(host.observer, "the machines to list this computer's new key", renewed).await?;
+    host.words.get_or_init(|| words);
+    Ok(Found { passphrase, folders: Nightly::of(vault)?.folders()?, locked_out: None })
 }
 
 /// Finds the vault, shuts the lost computer out, and leaves its settings and the plan for its files for the agent.
@@ -95,7 +132,10 @@ async fn take_over<G: Guide>(
         }
     }
     let planned = match &lost {
-        Some(lost) => Some(plan(asker, (session, &state), lost, (&loss, !is_trusted)).await?),
+        Some(lost) => {
+            let planning = Planning { session, state: &state, lost, loss: &loss, is_doubted: !is_trusted };
+            Some(Box::pin(planning.agree(asker)).await?)
+        }
         None => None,
     };
     if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
@@ -104,7 +144,13 @@ async fn take_over<G: Guide>(
     match planned {
         None => Recovery::call_off(vault).map_err(MachineError::from)?,
         Some(Agreed::Unchanged) => found.folders = Nightly::of(vault)?.folders()?,
-        Some(Agreed::Plan { recovery, inheritance, takes_commands }) => {
+        Some(Agreed::Plan { mut recovery, inheritance, takes_commands }) => {
+            if let Some(old) = lost.as_ref().filter(|old| loss.still_works && !old.is_revoked) {
+                let asked = Box::pin(recovery.ask_for_last_backup(session, old));
+                waiting(host.observer, "the machines to note this computer as the successor", asked)
+                    .await
+                    .map_err(step("the old computer is not replaced yet"))?;
+            }
             // From here on no backup begins before the files are back.
             recovery.write(vault).map_err(step("the plan cannot be saved"))?;
             found.folders = Some(inheritance.take(host, vault, takes_commands)?);
@@ -113,7 +159,14 @@ async fn take_over<G: Guide>(
                 .map_err(step("the choices are not saved"))?;
         }
     }
+    if let Some(stolen) = lost.as_ref().filter(|_| loss.is_stolen)
+        && let Err(why) = Box::pin(note_successor(session, &stolen.devices)).await
+    {
+        host.listener.tell(Notice::Doubt(format!("this computer is not noted as the stolen one's successor: {why}")));
+    }
     if !loss.is_stolen {
+        // A computer that is replaced needs its key for one more backup.
+        lost.take_if(|_| Recovery::unfinished(vault).is_some_and(|it| it.awaits_last_backup()));
         // The nodes would never take a revoked device's backups from the copy.
         if let Some(spared) = lost.take_if(|_| lacks_backups) {
             host.listener.tell(Notice::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
@@ -181,7 +234,10 @@ async fn before_theft(
             is_trusted = true;
         }
     }
-    let is_it = |it: &LostComputer| !it.devices.is_disjoint(&stolen.devices) || it.last().id == stolen.last().id;
+    let is_it = |it: &LostComputer| {
+        let has_its_key = !it.devices.is_disjoint(&stolen.devices) && !it.has_twin;
+        has_its_key || stolen.backups.iter().any(|kept| kept.id == it.last().id)
+    };
     let safe = LostComputer::all(session, state, &kept).await?.into_iter().find(is_it);
     Ok((safe.ok_or(MachineError::NoBackupBefore)?, is_trusted))
 }
@@ -195,10 +251,27 @@ fn listed(computer: &LostComputer) -> Listed {
         folders: computer.main().snapshot.paths.iter().map(|path| human::name(path)).collect(),
         remark: match computer {
             LostComputer { is_revoked: true, .. } => Some("shut out already"),
+            LostComputer { has_twin: true, .. } => Some("shares its key with another one"),
             LostComputer { is_owners: false, .. } => Some("added with a code, perhaps for somebody else"),
             _ => None,
         },
     }
+}
+
+/// Asks for a name, and lists the choices.
+pub(crate) fn which_computer(computers: &[LostComputer]) -> MachineError {
+    let line = |it: Listed| {
+        let remark = it.remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+        format!("\n  {}  {}, of {}, {}{remark}", it.snapshot, it.name, human::date(it.time_ms), human::size(it.bytes))
+    };
+    MachineError::WhichComputer(computers.iter().map(listed).map(line).collect())
+}
+
+/// The number of the only computer that has this name, or a backup whose id begins so.
+pub(crate) fn named_computer(computers: &[LostComputer], name: &str) -> Option<usize> {
+    let fits = |at: &usize| computers[*at].backup(name).is_some() || same_name(computers[*at].host(), name);
+    let [only] = Vec::from_iter((0..computers.len()).filter(fits))[..] else { return None };
+    Some(only)
 }
 
 /// The lost computer, if any, and what has become of it.
@@ -209,21 +282,14 @@ fn choose<G: Guide>(
     vault: &VaultFolder,
 ) -> Result<(Option<LostComputer>, Loss), G::Error> {
     let all = Vec::from_iter(computers.iter().map(listed));
-    let which = || {
-        let line = |it: &Listed| format!("\n  {}  {}, of {}", it.snapshot, it.name, human::date(it.time_ms));
-        MachineError::WhichComputer(all.iter().map(line).collect())
-    };
     let named = match given.computer.as_deref().map(bare) {
         Some(name) if name.eq_ignore_ascii_case("none") => Some(None),
-        Some(name) => {
-            let has_id = |it: &LostComputer| name.len() >= 4 && it.last().id.starts_with(name);
-            let fitting = (0..all.len()).filter(|at| has_id(&computers[*at]) || same_name(computers[*at].host(), name));
-            let [only] = Vec::from_iter(fitting)[..] else { return Err(which().into()) };
-            Some(Some(only))
-        }
-        None => computers.is_empty().then_some(None),
+        Some(name) => Some(Some(named_computer(computers, name).ok_or_else(|| which_computer(computers))?)),
+        None if computers.is_empty() => Some(None),
+        None => given.backup.as_ref().and_then(|id| named_computer(computers, bare(id))).map(Some),
     };
     let asks_theft = !given.is_stolen && named != Some(None) || computers.is_empty() && given.computer.is_none();
+    let asks_theft = asks_theft && !given.still_works;
     let (number, loss) = if asker.asks && (named.is_none() || asks_theft) {
         let read = |answer: &Answer| {
             let typed = Some(answer.text.trim()).filter(|typed| answer.yes && !typed.is_empty());
@@ -234,7 +300,15 @@ fn choose<G: Guide>(
             }
             Ok((number, Loss { is_stolen: given.is_stolen || answer.yes, since_ms, ..given.clone() }))
         };
-        asker.until(Question::Computer { computers: &all, asks_which: named.is_none(), asks_theft }, read)?
+        asker.until(
+            Question::Computer {
+                computers: &all,
+                asks_which: named.is_none(),
+                asks_theft,
+                replaces: given.still_works,
+            },
+            read,
+        )?
     } else if let Some(number) = named {
         (number, given.clone())
     } else if let Some(number) =
@@ -246,95 +320,8 @@ fn choose<G: Guide>(
         let is_new = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
         match computers {
             [only] if is_new && (only.is_owners || only.is_revoked) => (Some(0), given.clone()),
-            _ => return Err(which().into()),
+            _ => return Err(which_computer(computers).into()),
         }
     };
     Ok((number.map(|number| computers[number].clone()), loss))
-}
-
-/// What the user has agreed to.
-enum Agreed {
-    /// A recovery goes on as it was begun, with the settings that this computer has now.
-    Unchanged,
-    Plan {
-        recovery: Box<Recovery>,
-        inheritance: Box<Inheritance>,
-        takes_commands: bool,
-    },
-}
-
-/// Plans a recovery, or continues the one that was begun for this computer and this target.
-async fn plan<G: Guide>(
-    asker: &Asker<'_, G>,
-    (session, state): (&Session, &State),
-    lost: &LostComputer,
-    (loss, is_doubted): (&Loss, bool),
-) -> Result<Agreed, G::Error> {
-    let vault = session.folder();
-    let unfinished = Recovery::unfinished(vault);
-    let earlier = unfinished.clone().filter(|it| it.plan.is_of(lost));
-    let own = std::env::home_dir().map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
-    let mut home = match &loss.target {
-        Some(target) => folders::target(target)?,
-        None => earlier.as_ref().map(|it| it.plan.places.home.clone()).or(own).ok_or(MachineError::NoHome)?,
-    };
-    loop {
-        let earlier = earlier.clone().filter(|it| it.plan.places.home == home);
-        let given_up = unfinished.as_ref().filter(|_| earlier.is_none()).map(|Recovery { plan, .. }| {
-            let name = human::name(plan.host.as_bytes());
-            format!("This gives up the unfinished recovery of {name} into {}.", human::path(&plan.places.home))
-        });
-        // Only news of a theft can change which backups count.
-        let stands = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
-        let mut is_changed = true;
-        let recovery = match earlier {
-            Some(earlier) if stands(&earlier) => {
-                is_changed = false;
-                earlier
-            }
-            earlier => {
-                let planned = recovery::Plan::of((session, state), lost, (&home, is_doubted), crate::os::may_write);
-                let mut planned = Box::pin(planned).await.map_err(MachineError::from)?;
-                planned.is_stolen = loss.is_stolen;
-                Recovery::continuing(earlier, planned)
-            }
-        };
-        let planned = &recovery.plan;
-        // A set-up that was stopped may have saved the plan, but not the settings.
-        let inheritance =
-            (is_changed || !vault.nightly_profile().exists()).then(|| Inheritance::of(lost, &planned.places));
-        let doubt = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may have \
-             changed them.";
-        let plan = Plan {
-            name: human::name(lost.host().as_bytes()),
-            time_ms: planned.backup_ms,
-            is_shut_out: loss.is_stolen || lost.is_revoked,
-            moves: planned.moves().into_iter().map(|(old, new)| (old, human::path(&new))).collect(),
-            aside: human::path(&planned.places.aside),
-            notes: planned
-                .notes
-                .iter()
-                .cloned()
-                .chain(planned.places.is_doubted.then(|| doubt.into()))
-                .chain(given_up)
-                .collect(),
-            bytes: planned.total,
-            free: free_in(&home)?.saturating_add(recovery.tally.bytes),
-            settings: inheritance.as_ref().map_or_else(|| vec![GOES_ON.into()], Inheritance::sentences),
-            commands: inheritance.as_ref().map(Inheritance::commands).unwrap_or_default(),
-        };
-        let read = |answer: &Answer| match answer.text.trim() {
-            "" => Ok((None, answer.yes, answer.commands)),
-            typed => Ok((Some(folders::target(Path::new(typed))?), true, false)),
-        };
-        // With nobody to ask, the guide only shows the plan.
-        match asker.until(Question::Recovery(&plan), read)? {
-            (Some(other), ..) => home = other,
-            (None, true, takes_commands) => {
-                let Some(inheritance) = inheritance.map(Box::new) else { return Ok(Agreed::Unchanged) };
-                return Ok(Agreed::Plan { recovery: recovery.into(), inheritance, takes_commands });
-            }
-            (None, false, _) => return Err(MachineError::NotBegun.into()),
-        }
-    }
 }

@@ -67,6 +67,7 @@ function way() {
   const [list, chosen] = choice([
     ["invited", "I have an invitation", "A friend has sent you a text with a long token in it."],
     ["another", "This is another computer of mine", "You need a code from your first computer, or your 24 words."],
+    ["replaces", "This computer replaces my old one", "The old one still works. Your 24 words bring its files and settings over."],
     ["lost", "I have lost my computer", "Your 24 words bring your files and your settings back."],
     ["found", "I start a club", "Friends must be able to reach this machine, so it should be on most of the time."],
   ], "invited");
@@ -90,24 +91,35 @@ function words(/** @type {boolean} */ needsAddress) {
 }
 
 /** @returns {Screen} */
-function computer(/** @type {Extract<Question, { ask: "computer" }>} */ { computers, asks_which: asksWhich }) {
+function computer(/** @type {Extract<Question, { ask: "computer" }>} */ { computers, asks_which: asksWhich, replaces }) {
   /** @type {[number | null | undefined, string, string][]} */
   const options = computers.map(({ name, time_ms: ms, bytes, folders, remark }, number) =>
     [number, remark ? `${name} (${remark})` : name, `Last backup: ${date(ms)}, ${size(bytes)} in ${folders.join(", ")}`]);
-  const [list, chosen] = choice([...options, [null, "None is lost", "This is another computer of mine."]], !asksWhich ? null : computers.length === 1 ? 0 : undefined);
+  const [list, chosen] = choice([...options, [null, replaces ? "None" : "None is lost", "This is another computer of mine."]], !asksWhich ? null : computers.length === 1 ? 0 : undefined);
   const [theft, isStolen] = box("It was stolen, or infected: shut it out at once");
   const [when, since] = field("When was it last safe? Leave this empty if you do not know.", make("input", { type: "datetime-local" }));
   when.hidden = true;
   isStolen.onchange = () => (when.hidden = !isStolen.checked);
   return {
-    title: asksWhich ? "Which computer is lost?" : "No computer has a backup here",
-    parts: [...(asksWhich ? [list] : []), theft, when],
+    title: replaces ? "Which computer does this one replace?" : asksWhich ? "Which computer is lost?" : "No computer has a backup here",
+    parts: [...(asksWhich ? [list] : []), ...(replaces ? [] : [theft, when])],
     read: () => ({ computer: chosen(), yes: isStolen.checked, text: since.value.replace("T", " ") }),
   };
 }
 
 /** @returns {Screen} */
-function recovery(/** @type {Plan} */ { name, time_ms: ms, is_shut_out: isOut, notes, moves, aside, bytes, free, settings, commands }) {
+function recovery(/** @type {Plan} */ plan) {
+  const { name, time_ms: ms, is_shut_out: isOut, notes, moves, aside, bytes, free, settings, commands, backups } = plan;
+  const any = make("select", {}, ...backups.map((backup) =>
+    make("option", { value: backup.id, selected: backup.time_ms === ms }, `${date(backup.time_ms)}, ${size(backup.bytes)}`)));
+  const planned = any.value;
+  /** @type {[string | undefined, string, string][]} */
+  const offers = backups.flatMap(({ id, time_ms: then, lost_after: lost }) =>
+    lost === null ? [] : [[id, `The backup of ${date(then)}`, `From before the loss of ${count(lost, "file")}.`]]);
+  // Each choice lacks something that the other has, so none is ticked.
+  const [offered, chosen] = choice([...offers, [planned, "The last backup", "Those files went on purpose."]], undefined);
+  offered.onchange = () => (any.value = chosen() ?? planned);
+  any.onchange = () => offered.querySelectorAll("input").forEach((input) => (input.checked = input.required = false));
   const [consent, agrees] = box("I wrote these lines, and they may run here");
   const elsewhere = make("button", { type: "button" }, "Put them into another folder…");
   elsewhere.onclick = async () => {
@@ -119,13 +131,17 @@ function recovery(/** @type {Plan} */ { name, time_ms: ms, is_shut_out: isOut, n
     make("ul", { className: "lines" }, ...moves.map(([old, now]) => make("li", {}, make("bdi", {}, old), "→", make("bdi", {}, now)))),
     text(`Nothing here is overwritten. If a file’s place is taken, it goes into ${aside}.`),
     ...notes.map((note) => make("p", { className: "said error" }, note)),
+    ...(plan.asks_backup ? [offered] : []),
+    ...(backups.length > 1 ? [make("label", { className: "field" }, "The backup that comes back", any)] : []),
     ...(bytes > free ? [make("p", { className: "said error" }, `Only ${size(free)} are free there. Choose a folder on a larger disk.`)] : []),
     make("p", { className: "row" }, elsewhere),
     ...settings.map((sentence) => text(sentence)),
     ...(commands ? [text("Its nightly backup also had these lines. They can run programs, or delete backups."), make("pre", {}, commands), consent] : []),
-    text(isOut ? "" : `${name} will be shut out of your backups.`),
+    text(isOut || plan.replaces ? "" : `${name} will be shut out of your backups.`),
   ];
-  return { title: "Your files come back", parts, go: "Bring my files back", read: () => ({ yes: true, commands: agrees.checked }) };
+  // Another backup has another plan, which is shown first.
+  const read = () => (any.value === planned ? { yes: true, commands: agrees.checked } : { backup: any.value });
+  return { title: "Your files come back", parts, go: "Bring my files back", read };
 }
 
 /** @returns {Screen} */

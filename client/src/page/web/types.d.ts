@@ -37,13 +37,14 @@ export interface Activity {
   recovery: {
     host: string; bytes: number; total_bytes: number; files: number; put_aside: number; aside: string;
     left_out: number; reasons: string[]; notes: string[]; partial: boolean; waits: boolean; ended_ms: number | null;
-    provisional: boolean;
+    provisional: boolean; awaits_last_backup: boolean;
   } | null;
 }
 
 export interface Plan {
   name: string; time_ms: number; moves: [string, string][]; aside: string; bytes: number; free: number;
-  is_shut_out: boolean; notes: string[]; settings: string[]; commands: string;
+  is_shut_out: boolean; notes: string[]; settings: string[]; commands: string; replaces: boolean; asks_backup: boolean;
+  backups: { id: string; time_ms: number; bytes: number; lost_after: number | null }[];
 }
 
 export interface Outlook {
@@ -58,7 +59,7 @@ export type Question =
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
   | { ask: "earlier"; name: string }
   | { ask: "words"; needs_address: boolean }
-  | { ask: "computer"; computers: Listed[]; asks_which: boolean }
+  | { ask: "computer"; computers: Listed[]; asks_which: boolean; replaces: boolean }
   | ({ ask: "recovery" } & Plan)
   | { ask: "folders"; name: string | null; folders: string[] | null }
   | { ask: "link"; link: string; target: string }
@@ -68,7 +69,7 @@ export type Question =
 
 export interface Answer {
   way?: string; text?: string; address?: string; folders?: string[]; skipped?: string[]; computer?: number | null;
-  yes?: boolean; commands?: boolean;
+  yes?: boolean; commands?: boolean; backup?: string;
 }
 
 export interface Stand {

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use potluck_engine::recovery::{LostComputer, Plan, Recovery};
-use potluck_proto::text::same_name;
 
 use super::Recover;
 use crate::cli::context::Context;
@@ -12,44 +11,47 @@ use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::prompt::agree;
 use crate::human;
 use crate::machine::MachineError;
+use crate::machine::ways::{as_of, named_computer, which_computer};
 use crate::session::{Home, Session};
 
 /// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.
 const NOTES: &str = "potluck-recovery.unfinished";
 
-fn choose(computers: Vec<LostComputer>, name: Option<&str>) -> anyhow::Result<LostComputer> {
+fn choose<'a>(computers: &'a [LostComputer], args: &Recover) -> anyhow::Result<&'a LostComputer> {
     anyhow::ensure!(
         !computers.is_empty(),
         Missing("the copy has no backup of a computer: 'potluck ls --from' shows its files".into())
     );
-    let line = |it: &LostComputer| {
-        let (id, host) = (human::short(&it.last().id), human::name(it.host().as_bytes()));
-        format!("\n  {id}  {host}, of {}", human::date(it.last().snapshot.time_ms))
+    let only = (computers.len() == 1).then_some(0);
+    let number = match &args.computer {
+        Some(name) => named_computer(computers, name),
+        None => args.backup.as_ref().and_then(|id| named_computer(computers, id)).or(only),
     };
-    let all = String::from_iter(computers.iter().map(line));
-    let fits = |it: &LostComputer| {
-        name.is_none_or(|name| same_name(it.host(), name) || (name.len() >= 4 && it.last().id.starts_with(name)))
-    };
-    let only = <[_; 1]>::try_from(Vec::from_iter(computers.into_iter().filter(fits)));
-    Ok(only.map(|[only]| only).map_err(|_| MachineError::WhichComputer(all))?)
+    Ok(&computers[number.ok_or_else(|| which_computer(computers))?])
 }
 
 pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Recover) -> anyhow::Result<Recovery> {
     anyhow::ensure!(!args.stolen, Usage("a thief can be shut out only in the club: leave out --stolen".into()));
+    anyhow::ensure!(!args.replace, Usage("a computer can be retired only in the club: leave out --replace".into()));
     let state = context.state(session, false).await?;
     let computers = LostComputer::all(session, &state, &context.snapshots(session, &state).await?).await?;
-    let lost = choose(computers, args.computer.as_deref())?;
+    let lost = as_of(session, &state, choose(&computers, args)?, args.backup.as_deref()).await?;
     let home: PathBuf = args.target.clone().or_else(std::env::home_dir).ok_or(MachineError::NoHome)?;
     potluck_proto::durable::make_plain_folder(&home)?;
     let home = potluck_proto::os::canonical(&home)?;
-    let plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
+    let mut plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
+    plan.take_unasked();
     let notes = Home::at(home.clone()).vault(NOTES)?;
     let earlier = Recovery::unfinished(&notes).filter(|it| it.plan.is_of(&lost) && it.plan.places.home == home);
-    let mut recovery = Recovery::continuing(earlier, plan);
+    let mut recovery = match earlier {
+        Some(earlier) if earlier.plan.is_chosen && !plan.is_chosen => earlier,
+        earlier => Recovery::continuing(earlier, plan),
+    };
     let plan = &recovery.plan;
     let moves = String::from_iter(plan.moves().iter().map(|(old, new)| format!("\n  {old}  ->  {}", human::path(new))));
     let (size, host, date) = (human::size(plan.total), human::name(plan.host.as_bytes()), human::date(plan.backup_ms));
     let text = format!("{size} come back from {host}, as they were on {date}:{moves}\nNothing here is overwritten.\n");
+    let text = plan.notes.iter().fold(text, |text, note| text + note + "\n");
     if args.yes {
         context.screen.remark(text)?
     } else {

@@ -1,0 +1,77 @@
+# A computer's successor: after a ruined last backup, beside an old computer that still works, and as its copy.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+source "$cases/recovering.bash"
+
+# tells NAME PATTERN: that computer's status has it.
+tells() { { at "$1" potluck status 2>&1 || true; } | grep -E -- "$2"; }
+
+case_a_large_loss_is_named_and_the_backup_before_it_can_be_chosen() {
+    club
+    cat_is_ruined
+    before=$(at cat potluck snapshots --json | grep -oP '"id":"\K.{8}' | sed -n 1p)
+    loses cat
+    ends 3 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says "lost 13 files.*--backup $before"
+    ends 2 at kate potluck recover --yes --sheet "$here/cat.txt" --computer cat-pc --backup list
+    says "$before"
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --backup "$before"
+    same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
+}
+
+case_a_chosen_backup_does_not_give_way_to_a_newer_one() {
+    club
+    cat_is_ruined
+    ends 0 typing kate 'Which one' '' 'Which backup' 2 Begin '' -- potluck recover --replace --sheet "$here/cat.txt"
+    at kate potluck agent stop
+    backs_up cat
+    backs_up kate
+    same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
+    silent find home/kate -name 'From *'
+    ends 4 at cat potluck snapshots
+}
+
+case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
+    club
+    house cat
+    house kate
+    has cat Docs/thesis draft
+    joins cat --folder Docs
+    has cat Docs/thesis final
+    ends 0 at kate potluck recover --yes --replace --sheet "$here/cat.txt"
+    says 'last changes follow'
+    ends 4 at kate potluck vault sheet
+    at kate potluck agent stop
+    backs_up cat
+    backs_up kate
+    same "$(<home/kate/Docs/thesis)" final
+    ends 4 at cat potluck snapshots
+    tells cat 'kate-pc has replaced'
+    at cat potluck join --yes --new-key --words "$here/cat.txt"
+    ends 1 tells cat 'has replaced'
+}
+
+case_a_copied_home_is_noticed_and_gets_a_key_of_its_own() {
+    club
+    for name in cat twin kate; do house $name; done
+    has cat Docs/thesis draft
+    joins cat --folder Docs
+    at cat potluck agent stop
+    cp -a home/cat/. home/twin
+    rm -r home/twin/keys/.node*
+    sed -i 's|/home/cat|/home/twin|g' home/twin/keys/default/nightly.toml
+    # So far this is only a move to another name.
+    for name in cat twin twin; do backs_up $name; done
+    ends 1 tells twin --new-key
+    has twin Docs/thesis final
+    for name in cat twin cat; do backs_up $name; done
+    for name in cat twin; do tells $name --new-key; done
+    ends 2 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says 'twin-pc.*shares its key'
+    at cat potluck join --yes --new-key --words "$here/cat.txt"
+    ends 4 at cat potluck vault sheet
+    backs_up twin
+    for name in cat twin; do ends 1 tells $name --new-key; done
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --computer twin-pc
+    same "$(<home/kate/Docs/thesis)" final
+    backs_up cat
+}
