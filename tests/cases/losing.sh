@@ -19,7 +19,7 @@ shards() { potluck node status --data "node$1" | awk '$1 == "shards" { print $2 
 
 answers() { eventually ends "$1" potluck status; }
 
-case_the_next_backup_stores_anew_what_is_lost() {
+case_the_next_backup_stores_anew_what_is_lost_and_a_prune_mends_the_older_ones() {
     fragile_vault
     potluck vault join "$(potluck device add night -q)" --home night --no-passphrase
     potluck backup f --home night
@@ -41,6 +41,14 @@ case_the_next_backup_stores_anew_what_is_lost() {
     potluck put f/photo copy
     potluck put f/photo photo
     for name in copy photo; do potluck cat $name | cmp - f/photo; done
+
+    potluck snapshots >listed
+    ends 0 potluck prune
+    says 'Mended 3'
+    potluck snapshots | cmp - listed
+    potluck check --read-data
+    potluck gaps --restores-only on
+    answers 0
 }
 
 # Stops the third node if the others know the vault's newest state without it. In a vault's first seconds, one of them

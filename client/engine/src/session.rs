@@ -73,6 +73,7 @@ pub use self::upkeep::copies::{UpdateError, UpdateOptions, Updated};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
 pub use self::upkeep::lost_state::LostState;
+pub(crate) use self::upkeep::mending::Mended;
 pub use self::upkeep::pruning::{Plan, Pruned};
 pub use self::upkeep::recoding::Weak;
 pub use self::upkeep::repack::Moved;

@@ -787,6 +787,7 @@ fn a_snapshot_with_a_damaged_tree_restores_the_rest() {
     assert!(backup().err.contains("are stored anew"));
     run(&["restore", "--target", all.to_str().unwrap()]).ok().unwrap();
     assert_eq!(restored(&all), described(&folder));
+    fs::remove_dir_all(&catalog).unwrap();
     let refused = run(&["prune"]);
     let lost = refused.err.split("--accept-loss ").last().unwrap().split('\'').next().unwrap().to_string();
     refused.fails(DAMAGED, &["nothing was pruned"]).unwrap();

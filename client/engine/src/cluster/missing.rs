@@ -24,6 +24,14 @@ pub(crate) struct MissingStripes {
     pub(crate) silent: BTreeSet<NodeId>,
 }
 
+impl MissingStripes {
+    /// Those that stay unreadable even if each silent node has a shard. One that nobody knows is taken to need `k`.
+    pub(crate) fn lost(&self, k: usize) -> Vec<StripeId> {
+        let lost = self.stripes.iter().filter(|(_, lacking)| lacking.unwrap_or(k) > self.silent.len());
+        lost.map(|(stripe, _)| *stripe).collect()
+    }
+}
+
 impl Cluster {
     /// Whether a vault's head replicas or the leaving nodes report data of it as unreadable. Up to 15 nodes, these are
     /// all.

@@ -1,4 +1,4 @@
-//! Looks after a vault as a whole: checks, prunes and recodes it, names its losses, and admits its devices.
+//! Looks after a vault as a whole: checks, mends, prunes and recodes it, names its losses, and admits its devices.
 
 pub(super) mod charter;
 pub(super) mod checking;
@@ -8,6 +8,7 @@ pub(in crate::session) mod ending;
 mod last_backups;
 pub(super) mod losses;
 pub(super) mod lost_state;
+pub(super) mod mending;
 mod needs;
 pub(super) mod pruning;
 pub(super) mod recoding;

@@ -65,6 +65,8 @@ pub enum Notice<'a> {
     NotTagged(&'a ListedSnapshot, &'a str),
     /// A recode has stored its data, and commits now.
     Committing,
+    /// A prune has met lost data. These sentences say what it has mended, and what stays damaged.
+    Mended(&'a str),
     /// A prune has published its sweep, and waits for the nodes to follow it.
     Swept,
     /// The archive's format cannot hold this path.

@@ -2,6 +2,8 @@
 //!
 //! [`Prune::plan`], [`Prune::accept`] and [`AcceptedPrune::run`] follow each other, so no guard can be left out.
 
+pub(super) mod mending;
+
 use std::time::Duration;
 
 use potluck_proto::wire::FollowSweepReply;
@@ -106,7 +108,7 @@ impl PruneOutcome {
 }
 
 impl Prune {
-    /// Takes a writer's seat, and plans on the newest state.
+    /// Takes a writer's seat, and plans on the newest state. After a loss, it first commits what can be mended.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, is_anew) = begin(session, options, observer).await?;
         // A merge across sweeps reads all trees, so it can be committed only after their lost parts are given up.
@@ -120,14 +122,21 @@ impl Prune {
             drop(writer);
             writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         }
-        let state = writer.base().clone();
-        if state.behind {
+        let mut plan = options.plan(session, writer.base(), observer).await?;
+        // A writer that gives up a state, or whose merge is blocked, may not commit before the losses are accepted.
+        if plan.lacks_data && !is_anew && !is_merging {
+            let mended = mending::mend(&mut writer, observer).await?;
+            if let Some(text) = mending::told(&mended) {
+                observer.notice(Notice::Mended(&text));
+                plan = options.plan(session, writer.base(), observer).await?;
+            }
+        }
+        if writer.base().behind {
             if !is_anew && !options.accepts(COMMITS) {
                 return Err(TaskError::Behind);
             }
             writer.accept_loss();
         }
-        let plan = options.plan(session, &state, observer).await?;
         if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty() || !writer.has_files_of_base()) {
             return Err(error.into());
         }

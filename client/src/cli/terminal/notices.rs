@@ -46,6 +46,7 @@ impl Observer for Screen {
                 "snapshot {} was made by a device that was let in, not by one of the owner's",
                 short(&picked.id)
             )),
+            Notice::Mended(text) => self.note(text),
             Notice::NoMatch(why) => self.warn(failure::text(&why.into())),
             Notice::UnknownTag(tag) => {
                 self.warn(format!("no snapshot has the tag \"{}\": it keeps nothing", excerpt(tag)))

@@ -127,6 +127,8 @@ async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     writer.put_file(name(150), Meta::default(), Cursor::new("new"), &progress).await.unwrap();
     writer.keep(&mut draft, about("second", 2), None).await.unwrap();
     writer.commit().await.unwrap();
+    // This fills the first device's catalog.
+    setup.device.needed(&setup.device.state().await.unwrap()).await;
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
@@ -208,6 +210,21 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     let left =
         kept.iter().map(|kept| (kept.snapshot.files.as_ref().map_or(0, |root| root.count), kept.snapshot.left_out));
     assert_eq!(left.collect::<Vec<_>>(), [(0, 300), (found, lacking)]);
+}
+
+#[tokio::test]
+async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
+    let setup = Setup::new().await;
+    let (newcomer, _home) = broken(&setup, "").await;
+    let progress = Progress::default();
+    for (device, damaged) in [(&newcomer, 3), (&setup.device, 0)] {
+        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        assert!(device.plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
+        assert_eq!(writer.mend(&progress).await.unwrap().damaged.len(), damaged);
+    }
+    let state = newcomer.state().await.unwrap();
+    let checked = newcomer.check(&state, Some(Portion::all()), &progress).await.unwrap();
+    assert!(checked.wrong.is_empty() && checked.lacking.is_empty() && state.files == 300, "{checked:?}");
 }
 
 #[tokio::test]

@@ -38,6 +38,8 @@ pub(in crate::session) struct Needed {
     pub(in crate::session) broken: Vec<Broken>,
     /// The needed stripes that no node knows, as far as the nodes were asked.
     vanished: HashSet<StripeId>,
+    /// Some part cannot be read, or some stripe has too few shards on the nodes that answer.
+    pub(super) lacks_data: bool,
 }
 
 impl Session {
@@ -72,8 +74,9 @@ impl Session {
                 survey = reader.survey(trees).await;
             }
             let Survey { footprint, broken, .. } = survey;
+            let lacks_data = !missing.is_empty() || !broken.is_empty();
             let vanished = missing.into_iter().filter_map(|(stripe, lacking)| lacking.is_none().then_some(stripe));
-            Needed { footprint, broken, vanished: vanished.collect() }
+            Needed { footprint, broken, vanished: vanished.collect(), lacks_data }
         })
     }
 

@@ -51,6 +51,8 @@ pub struct Plan {
     sparse: HashSet<StripeId>,
     /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
     lost: HashSet<StripeId>,
+    /// Some of the needed data cannot be read now.
+    pub(crate) lacks_data: bool,
     /// Bytes to move.
     pub moves: u64,
     /// Bytes freed by repacking.
@@ -96,6 +98,7 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
     let needed = session.needed(state).await;
     let (mut plan, mut sparse) =
         (Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() }, Vec::new());
+    plan.lacks_data = needed.lacks_data;
     let mut take = |stripe, live: u64, facts: Option<Facts>| {
         (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
         // An unavailable stripe stays where it is.

@@ -27,7 +27,7 @@ use crate::vault::{NodeStore, Relocate, StoredObject, VaultError};
 const AHEAD: u64 = 32 << 20;
 
 /// Most copies between two checkpoints. They take 25 MB of memory.
-const COPIES: usize = 200_000;
+pub(super) const COPIES: usize = 200_000;
 
 /// The result of repacking.
 #[derive(Debug, Default)]
@@ -48,6 +48,9 @@ pub(super) struct Vacating<'a> {
     /// The time of day at which the rest is left for a later run, in milliseconds since 1970.
     pub(super) until_ms: u64,
 }
+
+/// The new place of a chunk, if it has one.
+type NewPlace<'a> = &'a (dyn Fn(&ChunkRef) -> Option<PendingPointer> + Sync);
 
 /// Copies the chunks of the leaving stripes.
 #[derive(Default)]
@@ -118,7 +121,7 @@ impl Copier {
 struct Linker<'a> {
     upload: &'a mut Upload,
     job: &'a Vacating<'a>,
-    places: &'a HashMap<u128, PendingPointer>,
+    new_place: NewPlace<'a>,
     /// The parts that need no look.
     others: HashSet<u128>,
     /// The unreadable nodes and lists, and one of the errors.
@@ -171,7 +174,7 @@ impl Relocate for Linker<'_> {
 
     async fn relocate(&mut self, mut chunks: Vec<ChunkRef>) -> Result<Vec<ChunkRef>, VaultError> {
         for chunk in &mut chunks {
-            chunk.pointer = self.places.get(&mark_chunk(chunk, 0)).copied().unwrap_or(chunk.pointer);
+            chunk.pointer = (self.new_place)(chunk).unwrap_or(chunk.pointer);
         }
         Ok(chunks)
     }
@@ -202,7 +205,8 @@ impl Writer {
                 true => job.leaving.contains(it) || job.lost.contains(it),
                 false => copier.touched.contains(it),
             };
-            let (left, why) = self.link(&job, &copier.places, &wanted, progress).await?;
+            let new_place = |chunk: &ChunkRef| copier.places.get(&mark_chunk(chunk, 0)).copied();
+            let (left, why) = self.link(&job, &new_place, &wanted, progress).await?;
             Ok(Moved { left: copier.moved.left + left, why: why.or(copier.moved.why), ..copier.moved })
         })
     }
@@ -228,7 +232,8 @@ impl Writer {
             if is_whole && (self.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
                 copier.finish_to(0, &mut self.upload, progress).await?;
                 let (places, touched) = (std::mem::take(&mut copier.places), std::mem::take(&mut copier.touched));
-                self.link(job, &places, &|stripe| touched.contains(stripe), progress).await?;
+                let new_place = |chunk: &ChunkRef| places.get(&mark_chunk(chunk, 0)).copied();
+                self.link(job, &new_place, &|stripe| touched.contains(stripe), progress).await?;
                 self.try_checkpoint(progress).await?;
             }
         }
@@ -237,20 +242,21 @@ impl Writer {
     }
 
     /// Rewrites the parts that have a `wanted` stripe. Returns how many nodes and lists are unreadable, and why.
-    async fn link(
+    pub(super) async fn link(
         &mut self,
         job: &Vacating<'_>,
-        places: &HashMap<u128, PendingPointer>,
+        new_place: NewPlace<'_>,
         wanted: &(dyn Fn(&StripeId) -> bool + Sync),
         progress: &Progress,
     ) -> Result<(u64, Option<SessionError>), SessionError> {
         loop {
-            let (reader, trees) = self.stored_trees(progress).await?;
+            let (mut reader, trees) = self.stored_trees(progress).await?;
+            reader.source = self.upload.source.clone();
             let (files, snapshots) = (self.joined.files.clone(), self.joined.snapshots.clone());
             let (others, until) =
                 (reader.survey_for(trees, wanted).await.others, Instant::now() + CHECKPOINT_INTERVAL / 4);
             let mut linker =
-                Linker { upload: &mut self.upload, job, places, others, left: (0, None), until, any: false };
+                Linker { upload: &mut self.upload, job, new_place, others, left: (0, None), until, any: false };
             let mut nodes = Relocated::new();
             let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
             let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;

@@ -10,7 +10,7 @@ use rand::RngExt;
 
 use super::writer::Writer;
 use crate::cluster::Proved;
-use crate::cluster::missing::{ASKED_AT_ONCE, MissingStripes};
+use crate::cluster::missing::ASKED_AT_ONCE;
 use crate::session::local::catalog::chunks::{Basis, Followed, Index};
 use crate::session::read::survey::PARTS;
 use crate::session::read::traversal::{Traversal, Trees, Visit, Whose, all_trees};
@@ -72,10 +72,6 @@ impl Writer {
     pub(crate) async fn avoid_lost(&mut self, trees: Vec<Root>) {
         self.upload.read_through_catalog();
         let (session, k) = (&self.session, self.upload.scheme().k());
-        // Each silent node may have one shard. A stripe that nobody knows is taken to have the present scheme.
-        let lost = |MissingStripes { stripes, silent }| {
-            Vec::from_iter(stripes.into_iter().filter(|(_, it)| it.unwrap_or(k) > silent.len()).map(|it| it.0))
-        };
         // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
         let start = session.inner.with_rng(RngExt::random);
         let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
@@ -83,7 +79,7 @@ impl Writer {
             session.cluster().misses_data(session.vault_id()),
             session.cluster().missing_among_present(&some)
         );
-        let missing = lost(missing);
+        let missing = missing.lost(k);
         if !is_reported && missing.is_empty() {
             return;
         }
@@ -95,7 +91,7 @@ impl Writer {
         let mut known = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
         known.extend(survey.footprint.stripes());
         known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-        self.count_as_lost(lost(session.cluster().missing_among(&Vec::from_iter(known)).await));
+        self.count_as_lost(session.cluster().missing_among(&Vec::from_iter(known)).await.lost(k));
     }
 
     /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.

@@ -167,7 +167,7 @@ pub(in crate::session) struct Upload {
     beside: Unplaced,
     recording: Recording,
     /// Where it reads trees.
-    source: Source,
+    pub(in crate::session) source: Source,
 }
 
 /// Bytes that are charged to an upload's quota, but sent by somebody else, and not placed yet.

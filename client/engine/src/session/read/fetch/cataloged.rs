@@ -35,6 +35,8 @@ pub(in crate::session) enum Source {
     Catalog,
     /// The same, but each object in this portion comes from the cluster once more. The journal notes that.
     Again(Arc<(Portion, Arc<Journal>)>),
+    /// From the catalog even if their stripe is doubted, for a job that stores lost objects again.
+    Salvage,
 }
 
 impl fmt::Debug for Source {
@@ -43,6 +45,7 @@ impl fmt::Debug for Source {
             Self::Cluster => "Cluster",
             Self::Catalog => "Catalog",
             Self::Again(_) => "Again",
+            Self::Salvage => "Salvage",
         })
     }
 }
@@ -74,7 +77,8 @@ impl Fetcher {
     }
 
     fn may_answer(&self, at: &Pointer, source: &Source) -> bool {
-        !self.doubts(&at.stripe) && source.note_of(at).is_none_or(|(journal, name)| journal.has(name))
+        let is_trusted = matches!(source, Source::Salvage) || !self.doubts(&at.stripe);
+        is_trusted && source.note_of(at).is_none_or(|(journal, name)| journal.has(name))
     }
 
     /// The plaintext of an object. The caller verifies the object's id.
