@@ -146,6 +146,20 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
 }
 
 #[test]
+fn four_of_seven_machines_are_a_majority_that_can_save_no_backup() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, _writer) = ready(network, 7).await;
+        says(&cluster, 0, "Yes.", &[]).await;
+        for number in 4..7 {
+            cluster.kill(number).await;
+        }
+        assert_eq!(says(&cluster, 0, "Careful: no backup can be saved", &["no"]).await["majority"], true);
+        cluster.start(4).await.unwrap();
+        says_within(seconds(60), &cluster, 0, "Yes.", &["no"]).await;
+    });
+}
+
+#[test]
 fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready_within(network, 5, 64 << 10).await;
