@@ -1,5 +1,7 @@
 //! Pruning on the simulated network: space is freed and no needed data is lost, despite writers and absent nodes.
 
+mod mending;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;

@@ -1,9 +1,10 @@
-//! What follows a backup when nobody looks: a look for losses, a sample, thinning and a prune.
+//! What follows a backup when nobody looks: mending, a look for losses, a sample, thinning and a prune.
 //!
 //! An agent that may prune does this for all of the member's computers. It forgets only snapshots like those that a
 //! schedule has made, and never gives up a loss.
 
 mod chores;
+mod mending;
 mod policy;
 mod present_files;
 mod recording;
@@ -63,7 +64,16 @@ impl Housekeeping<'_> {
 
     async fn run_by(&self, clock: OwnClock, is_good: bool, chores: &mut Chores) -> Vec<String> {
         chores.begin(self.begun_ms);
-        let mut results = vec![("The backup was not compared with the last", Box::pin(self.compare(chores)).await)];
+        let mending = Box::pin(self.mend(chores)).await;
+        // Thinning must know which snapshots are damaged.
+        let may_thin = is_good && mending.is_ok();
+        let (told, mended) = match mending {
+            Ok(mended) => (Ok(mended.as_ref().and_then(|mended| self.tell_mended(mended))), mended),
+            Err(why) => (Err(why), None),
+        };
+        let mut results = vec![("Lost data was not mended", told)];
+        let mended = mended.as_ref();
+        results.push(("The backup was not compared with the last", Box::pin(self.compare(chores)).await));
         if self.session.may_remove().is_ok() {
             results
                 .push(("This computer's record was not updated", Box::pin(self.record(clock, is_good, chores)).await));
@@ -74,21 +84,21 @@ impl Housekeeping<'_> {
         }
         if self.is_due(chores.sampled_ms, WEEKLY_MS) && self.is_due(chores.tried_ms, DAILY_MS) {
             chores.tried_ms = self.begun_ms;
-            results.push(("No sample was read back", Box::pin(self.sample(chores)).await));
+            results.push(("No sample was read back", Box::pin(self.sample(chores, mended)).await));
         }
         // While new data may be damaged, old snapshots are worth more than their space.
         if let Some(keep) = self.keep.filter(|_| self.session.may_remove().is_ok() && chores.damaged.is_none()) {
             let is_crowded = Box::pin(self.is_crowded(chores)).await;
-            if is_good && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
+            if may_thin && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
                 let mut failure = None;
                 let thinned = match clock {
-                    OwnClock::Right => Box::pin(self.thin(keep, chores, is_crowded, &mut failure)).await,
+                    OwnClock::Right => Box::pin(self.thin(keep, chores, is_crowded, mended, &mut failure)).await,
                     _ => Err(TaskError::ClockInDoubt),
                 };
                 results.push(("Nothing was thinned out", thinned));
                 results.extend(failure.map(|why| ("Another computer's backups were not thinned out", Err(why))));
             }
-            results.push(("No space was freed", Box::pin(self.prune(chores, is_crowded)).await));
+            results.push(("No space was freed", Box::pin(self.prune(chores, is_crowded, mended)).await));
         }
         let are_finished = results.iter().all(|(_, result)| result.is_ok());
         chores.note(are_finished && !self.is_due(chores.sampled_ms, WEEKLY_MS), self.begun_ms);

@@ -67,7 +67,7 @@ async function askVerdict() {
 }
 
 /** The long steps that follow a backup, by the word of their progress. */
-const STEPS = new Map([["checking", "Checking a sample: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "], ["fetching", "Bringing files back: "]]);
+const STEPS = new Map([["checking", "Checking a sample: "], ["mending", "Mending older backups: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "], ["fetching", "Bringing files back: "]]);
 
 /** @param {Activity} activity */
 function showActivity({ working, progress, waits_for: hold, next_ms: next, paused_until_ms: pause, runs }) {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{CHECKING, PRUNING};
 use crate::computers::{DAY_MS, LargeLoss};
 use crate::session::ListedSnapshot;
+use crate::tasks::prune::mending::MENDING;
 
 /// The time between the notice that a computer's backups will be thinned out, and the first that is.
 pub(super) const NOTICE_MS: u64 = 30 * DAY_MS;
@@ -152,7 +153,7 @@ impl Chores {
 
     /// Notes that a run has shown progress in the step with this name, even if it was killed later.
     pub fn note_progress(&mut self, step: &str, now_ms: u64) {
-        if [CHECKING, PRUNING].contains(&step) {
+        if [MENDING, CHECKING, PRUNING].contains(&step) {
             self.advanced_ms = self.advanced_ms.map(|_| now_ms);
         }
     }

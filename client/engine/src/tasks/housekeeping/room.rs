@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::{Chores, DAILY_MS, Housekeeping, PRUNING, WARNING_DAYS, WEEKLY_MS};
 use crate::computers::DAY_MS;
 use crate::human;
-use crate::session::{Progress, Quota};
+use crate::session::{Mended, Progress, Quota};
 use crate::tasks::TaskError;
 use crate::tasks::prune::{Prune, PruneOptions};
 
@@ -61,17 +61,28 @@ impl Housekeeping<'_> {
 
     /// There is a plan each week, after the vault has grown by half, and each day while room is short. A prune that is
     /// interrupted stays due.
-    pub(super) async fn prune(&self, chores: &mut Chores, is_crowded: bool) -> Result<Option<String>, TaskError> {
+    pub(super) async fn prune(
+        &self,
+        chores: &mut Chores,
+        is_crowded: bool,
+        mended: Option<&Mended>,
+    ) -> Result<Option<String>, TaskError> {
         let (session, (weighed_ms, weight)) = (self.session, chores.weighed);
         let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
         let bytes = session.on_nodes().await.unwrap_or(0).saturating_sub(waiting);
-        if !self.is_due(weighed_ms, if is_crowded || bytes / 3 > weight / 2 { DAILY_MS } else { WEEKLY_MS }) {
+        // The nodes report a lost stripe until a sweep leaves it out, even if nothing needs it any more.
+        let has_mended = mended.is_some_and(|mended| mended.bytes > 0);
+        let may_end_loss = mended.is_some_and(|mended| mended.damaged.is_empty());
+        let is_urgent = is_crowded || may_end_loss || bytes / 3 > weight / 2;
+        if !has_mended && !self.is_due(weighed_ms, if is_urgent { DAILY_MS } else { WEEKLY_MS }) {
             return Ok(None);
         }
         let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
         let (needed, freed) = (prune.planned().on_nodes, prune.planned().freed);
         let waste = bytes.saturating_sub(needed).saturating_add(freed);
-        let is_worth_it = waste > bytes / if is_crowded { 10 * WORTH } else { WORTH }
+        let is_worth_it = has_mended
+            || (may_end_loss && !prune.planned().lacks_data)
+            || waste > bytes / if is_crowded { 10 * WORTH } else { WORTH }
             || self.is_due(chores.pruned_ms.max(*chores.first_ms.get_or_insert(self.begun_ms)), PRUNE_MS);
         if is_worth_it {
             let progress = Arc::<Progress>::default();

@@ -9,7 +9,7 @@ use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::Notes;
 use crate::computers::{self, DAY_MS, Keep};
 use crate::human;
-use crate::session::{ListedSnapshot, SessionError, State, is_loss};
+use crate::session::{ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
 use crate::tasks::TaskError;
 
 /// The vault as one round of thinning finds it.
@@ -17,6 +17,8 @@ struct SettledVault {
     state: State,
     all: Vec<ListedSnapshot>,
     notes: Notes,
+    /// The snapshots that lack lost data. Only the member gives those up, and none takes the place of a whole one.
+    damaged: Vec<Whose>,
 }
 
 impl Housekeeping<'_> {
@@ -27,15 +29,20 @@ impl Housekeeping<'_> {
         keep: Keep,
         chores: &mut Chores,
         is_crowded: bool,
+        mended: Option<&Mended>,
         failure: &mut Option<TaskError>,
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let now_ms = session.now_ms();
         let mut writer = session.writer().await?;
         let state = writer.settle().await?.with_catalog();
-        let vault =
-            SettledVault { all: session.snapshots(&state).await?, notes: Notes::read(session, &state).await?, state };
-        let SettledVault { state, all, notes } = &vault;
+        let vault = SettledVault {
+            all: session.snapshots(&state).await?,
+            notes: Notes::read(session, &state).await?,
+            damaged: mended.map(|mended| mended.damaged.clone()).unwrap_or_default(),
+            state,
+        };
+        let SettledVault { state, all, notes, .. } = &vault;
         let mut computers = computers::list_by(session, state, all, notes).await?;
         let longest = computers.iter().filter(|it| it.thins()).map(|it| it.wish.keep).fold(keep, Keep::longer);
         computers.retain(|it| it.is_this || !thins_itself(it, now_ms));
@@ -117,6 +124,9 @@ impl Housekeeping<'_> {
         let noted_by_any = vault.notes.series(&vault.notes.devices());
         let mut backups = Vec::new();
         for listed in vault.all.iter().filter(|listed| listed.snapshot.complete) {
+            if vault.damaged.contains(&Whose::Snapshot(listed.id.as_str().into())) {
+                continue;
+            }
             let series = series_of(listed);
             let is_noted = terms.series.contains_key(&series);
             if !is_noted && (noted_by_any.contains_key(&series) || !computer.has_signed(listed)) {
