@@ -1,19 +1,58 @@
 //! Finds out cheaply whether a vault lacks stripes, and which. Nothing is proved: this believes what nodes say.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::SHARDS_LIMIT;
-use potluck_proto::verdict::{VAULTS_LIMIT, mark};
+use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
 use potluck_proto::wire::{self, reply, request};
+use tokio::time::Instant;
 
 use super::Cluster;
 use super::headers::{HAVE_DEADLINE, SEARCHES};
 
 /// Stripes per request. Up to version 0.3, a node looks up each stripe's owner on disk.
 pub(crate) const ASKED_AT_ONCE: usize = 128;
+
+/// How long to wait for nodes that are still counting, and how often to ask them.
+const COUNT_WAIT: Duration = Duration::from_secs(3);
+const COUNT_PAUSE: Duration = Duration::from_millis(250);
+
+/// What one node's status says of a vault's data. Among several nodes, the greatest decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LossSign {
+    /// The node misses nothing, but may not know all stripes.
+    Unaware,
+    /// A stripe has too few holders so far. The node is still counting, as after each commit and each suspension.
+    Suspected,
+    /// A finished count of all stripes misses nothing.
+    RuledOut,
+    Reported,
+}
+
+impl LossSign {
+    fn of(status: wire::StatusReply, vault: &VaultId) -> Self {
+        let names_it = |it: wire::Share| it.vaults.contains(&mark(&vault.0)) || it.vaults.len() >= VAULTS_LIMIT;
+        let margin = status.margin.unwrap_or_default();
+        if margin.unreadable.is_some_and(names_it) || status.roll_call.and_then(|it| it.missing).is_some_and(names_it) {
+            return Self::Reported;
+        }
+        let count = status.count.unwrap_or_default();
+        let Some(own) = count.vaults.iter().find(|it| it.vault == long_mark(vault)) else { return Self::Unaware };
+        let is_counted = |place: &&u32| count.sources.get(**place as usize).is_some_and(|source| source.is_counted);
+        let is_short = |set: &wire::HolderSet| {
+            !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize
+        };
+        match margin.partial {
+            true if own.sets.iter().any(is_short) => Self::Suspected,
+            false if count.is_whole && !count.lags => Self::RuledOut,
+            _ => Self::Unaware,
+        }
+    }
+}
 
 /// The stripes that the answering nodes cannot restore, even from their trash.
 #[derive(Debug, Default)]
@@ -34,18 +73,28 @@ impl MissingStripes {
 
 impl Cluster {
     /// Whether a vault's head replicas or the leaving nodes report data of it as unreadable. Up to 15 nodes, these are
-    /// all.
+    /// all. A suspicion counts too, unless the nodes clear it within some seconds.
     pub(crate) async fn misses_data(&self, vault: VaultId) -> bool {
+        let until = Instant::now() + COUNT_WAIT;
+        loop {
+            match self.sign_of_loss(vault).await {
+                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(COUNT_PAUSE).await,
+                LossSign::Suspected | LossSign::Reported => return true,
+                LossSign::Unaware | LossSign::RuledOut => return false,
+            }
+        }
+    }
+
+    async fn sign_of_loss(&self, vault: VaultId) -> LossSign {
         let (view, call) = (self.members().view(), request::Kind::Status(wire::Status { brief: true }));
         let (replicas, mut nodes) = (view.head_list(&vault), view.holders());
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
         let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_DEADLINE))).await;
-        let names_it = |it: wire::Share| it.vaults.contains(&mark(&vault.0)) || it.vaults.len() >= VAULTS_LIMIT;
-        answers.into_iter().any(|answer| {
-            let Ok((reply::Kind::Status(status), _)) = answer else { return false };
-            status.margin.and_then(|it| it.unreadable).is_some_and(names_it)
-                || status.roll_call.and_then(|it| it.missing).is_some_and(names_it)
-        })
+        let signs = answers.into_iter().filter_map(|answer| match answer {
+            Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(status, &vault)),
+            _ => None,
+        });
+        signs.max().unwrap_or(LossSign::Unaware)
     }
 
     /// Asks all members about these stripes. Unlike a hold, this takes nothing out of the trash.
@@ -82,5 +131,29 @@ impl Cluster {
             missing.stripes.extend(short.map(|(id, (shards, k))| (*id, (k > 0).then(|| k - shards.len()))));
         }
         missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_still_counting_hides_no_loss() {
+        let vault = VaultId([7; 32]);
+        for (needed, partial, expected) in
+            [(2, true, LossSign::Suspected), (1, true, LossSign::Unaware), (1, false, LossSign::RuledOut)]
+        {
+            let sets = vec![wire::HolderSet { holders: vec![0, 1], needed, ..Default::default() }];
+            let count = wire::Count {
+                vaults: vec![wire::VaultCount { vault: long_mark(&vault), sets, ..Default::default() }],
+                sources: [true, false].map(|is_counted| wire::Source { is_counted, ..Default::default() }).into(),
+                is_whole: true,
+                ..Default::default()
+            };
+            let margin = Some(wire::Margin { partial, ..Default::default() });
+            let status = wire::StatusReply { count: Some(count), margin, ..Default::default() };
+            assert_eq!(LossSign::of(status, &vault), expected);
+        }
     }
 }
