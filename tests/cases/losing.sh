@@ -47,8 +47,8 @@ case_the_next_backup_stores_anew_what_is_lost_and_a_prune_mends_the_older_ones()
     says 'Mended 3'
     potluck snapshots | cmp - listed
     potluck check --read-data
-    potluck gaps --restores-only on
-    answers 0
+    answers 8
+    says 'if one more machine fails'
 }
 
 # Stops the third node if the others know the vault's newest state without it. In a vault's first seconds, one of them
