@@ -46,7 +46,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 17] = [
+const ASSETS: [(&str, &str, &str); 18] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -54,6 +54,7 @@ const ASSETS: [(&str, &str, &str); 17] = [
     ("/main.js", SCRIPT, include_str!("page/web/main.js")),
     ("/agent.js", SCRIPT, include_str!("page/web/agent.js")),
     ("/dom.js", SCRIPT, include_str!("page/web/dom.js")),
+    ("/problems.js", SCRIPT, include_str!("page/web/problems.js")),
     ("/gaps.js", SCRIPT, include_str!("page/web/gaps.js")),
     ("/home.js", SCRIPT, include_str!("page/web/home.js")),
     ("/find.js", SCRIPT, include_str!("page/web/find.js")),

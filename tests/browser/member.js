@@ -267,6 +267,7 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await press(button("Back up now"));
   await says(page, "gaps", /Films.*is a link.*Scans/s);
   await says(page, "answer", /^Careful/);
+  await says(page, "advice", /accept it.*See the files/s);
   await inspect(page, "my-gaps", "light", "dark-phone");
   await press(page.locator("#gaps li", { hasText: "Films" }).getByRole("button", { name: "Accept" }));
   await press(page.locator("#agree"));
@@ -278,6 +279,22 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await press(page.getByLabel("Tell the others"), "Space");
   await eventually(() => assert(JSON.parse(potluck("status", "--json")).club.find(({ own }) => own).tells_club));
   await page.goto(papers);
+});
+
+test("every kind of problem is shown as text, with a button", async () => {
+  const manual = fs.readFileSync(new URL("../../client/manual/problems.md", import.meta.url), "utf8");
+  const kinds = [...new Set(manual.match(/(?<=^\| `)[a-z-]+/gm))];
+  const remedy = (action) => ({ action, label: "Mend it", line: "potluck check" });
+  const problems = kinds.map((kind, at) => ({ kind, text: `<b>${kind}`, advice: "", remedy: remedy(at % 2 ? "back-up" : "check") }));
+  const shown = await page.evaluate(async (status) => {
+    const { showProblems } = await import("/problems.js");
+    showProblems(status, []);
+    const lines = [...document.querySelectorAll("#problems li:has(button) div")].map((line) => line.textContent);
+    showProblems({ ...status, problems: [] }, []);
+    return lines;
+  }, { answer: { text: "Yes." }, safety: { text: "Yes." }, problems });
+  assert(kinds.includes("quorum"));
+  assert.deepEqual(shown, kinds.map((kind) => `<b>${kind}.`));
 });
 
 test("a file that only the delay keeps is found and put back", async () => {

@@ -166,8 +166,30 @@ case_a_failure_is_told_once_in_every_way_and_nothing_is_deleted() {
         eventually heard 1 "^$way.*all is well again"
         heard 1 "^$way.*the backup fails"
     done
+    heard 1 '^/hook.*priority\\?": ?8'
     heard 2 ^/ping/fail
     heard 0 'Photos|secret-cat'
+}
+
+case_status_and_notices_agree_on_a_failed_step_and_a_stopped_computer() {
+    listen
+    founds --lock
+    potluck agent set --metrics agent.prom
+    cp keys/default/nightly.toml good.toml
+    printf '\n[forget]\nhost = "former"\nkeep-last = 5\n' >>keys/default/nightly.toml
+    works
+    eventually heard 1 'nightly step.*forget'
+    shows 'careful +the nightly step "forget".*potluck agent now'
+    eventually grep 'potluck_agent_problem{.*kind="upkeep"} 1' agent.prom
+    cp good.toml keys/default/nightly.toml
+    works
+    eventually heard 1 'all is well again'
+    ends 1 shows 'nightly step'
+
+    potluck vault join "$(potluck device add second -q --words sheet.txt)" --home second --no-passphrase
+    needs faketime
+    ends 8 faketime --exclude-monotonic -f +3d potluck status --home second
+    says 'the last nightly backup of .* was 3 d.*potluck device revoke'
 }
 
 case_notices_reach_servers_as_they_really_are() {

@@ -30,6 +30,8 @@ pub mod copy;
 pub mod dates;
 mod exit;
 #[doc(hidden)]
+pub mod health;
+#[doc(hidden)]
 pub mod human;
 mod lru;
 #[doc(hidden)]

@@ -11,6 +11,12 @@ pub(crate) mod session {
 }
 
 pub(crate) mod tasks {
+    /// Whether a person's files are safe: the verdict, the last backup, the room left, and what waits.
+    pub mod status {
+        #[doc(inline)]
+        pub use crate::health::{Backups, Computer, Concern, Guarded, Reports, ScheduledBackup, Status, doubts};
+    }
+
     /// The rules of a nightly routine: which step may follow which, and what counts as success.
     pub mod routine {
         pub use crate::nightly::{

@@ -55,6 +55,7 @@ pub use self::local::home::{Home, HomeError, VaultFolder};
 #[doc(hidden)]
 pub use self::local::lineage::{Lineage, Retired, Twin};
 pub use self::local::previews::Preview;
+pub(crate) use self::local::recovery::RecoveryStanding;
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::read::file::{FileReader, FileStream};

@@ -25,7 +25,6 @@ pub mod retag;
 pub mod retention;
 pub mod rollback;
 pub mod selection;
-pub mod status;
 pub mod tags;
 pub mod theft;
 pub mod undelete;

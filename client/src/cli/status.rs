@@ -8,7 +8,8 @@ mod backups;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use potluck_engine::agent::{AgentFile, Journal, Settings};
+use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
+use potluck_engine::nightly::{AgentFile, Settings};
 use potluck_proto::shares::Account;
 use serde_json::json;
 
@@ -22,7 +23,6 @@ use crate::machine::copies;
 use crate::machine::gateway::Serving;
 use crate::machine::scheduled;
 use crate::session::{Session, VaultFolder};
-use crate::tasks::status::{Concern, Reports, Status};
 use crate::{ExitCode, human};
 
 /// Most members in the table of shares. JSON has all.
@@ -31,16 +31,13 @@ const ACCOUNTS_SHOWN: usize = 12;
 /// Most gaps on the screen.
 const GAPS_SHOWN: usize = 4;
 
-/// For so many days a large loss of this computer's files is shown.
-const LOSS_DAYS: u64 = 30;
-
 pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
     let asked = if let Some(data) = args.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
-        let vault = context.folder()?;
-        gather(context, &vault, context.open(), &mut status).await
+        status = at_home(context, &context.folder()?).await;
+        ask(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
     #[cfg(feature = "embedded")]
@@ -70,41 +67,43 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     Ok(code)
 }
 
-/// Fills in what this machine and the cluster know of a vault.
-async fn gather(
-    context: &Context<'_>,
-    vault: &VaultFolder,
-    open: impl Future<Output = anyhow::Result<Session>>,
-    status: &mut Status,
-) -> anyhow::Result<()> {
+/// What this computer knows of a vault without asking anybody.
+pub(super) async fn at_home(context: &Context<'_>, vault: &VaultFolder) -> Status {
+    let now_ms = (context.environment.clock)();
+    let mut status = Status::at_home(LocalFacts::of(vault), now_ms);
+    status.local.first_seen_ms = Told::read(vault).first_seen_ms();
+    status.local.hold = Report::of(vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
     let staged = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
     status.waits = staged.into_iter().map(|(line, _)| line).collect();
-    let settings = Settings::read(vault).ok().flatten().filter(|it| it.enabled);
-    if settings.is_some() {
-        status.chores = Journal::read(vault).chores;
-    }
     status.is_gateway_down = Serving::of(vault).is_some_and(|serving| serving.is_down());
-    status.is_thinned = settings.is_some_and(|it| it.thin) && vault.needs_passphrase().ok() == Some(Some(false));
-    let asked = async {
-        let session = open.await?;
-        let asked = status.ask(&session, context.screen).await;
-        session.close().await;
-        Ok(asked?)
-    };
-    let asked = asked.await;
+    let thins = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled && it.thin);
+    status.is_thinned = thins && vault.needs_passphrase().ok() == Some(Some(false));
     status.scheduled = scheduled::of(vault, &context.environment, super::profile::flaw, &mut status.waits).await;
-    (status.vault, status.now_ms) = (Some(vault.clone()), (context.environment.clock)());
-    asked
+    status.vault = Some(vault.clone());
+    status
+}
+
+/// Adds what the cluster and the vault say.
+async fn ask(
+    context: &Context<'_>,
+    open: impl Future<Output = anyhow::Result<Session>>,
+    status: &mut Status,
+) -> anyhow::Result<()> {
+    let session = open.await?;
+    let asked = status.ask(&session, context.screen).await;
+    session.close().await;
+    Ok(asked?)
 }
 
 /// The status as the agent sees it. Its verdict says if a part could not be found out.
 pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>) -> anyhow::Result<Status> {
-    let (vault, mut status) = (context.folder()?, Status::default());
+    let vault = context.folder()?;
+    let mut status = at_home(context, &vault).await;
     status.patience = patience;
     let open =
         async { Ok(Session::open(&context.environment, potluck_engine::nightly::unattended(&vault)?, None).await?) };
-    gather(context, &vault, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
+    ask(context, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
     Ok(status)
 }
 
@@ -127,7 +126,6 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     }
     let accepted = status.computer.iter().flat_map(|computer| computer.gaps.all()).filter(|gap| gap.accepted);
     accepted.take(GAPS_SHOWN).for_each(|gap| table.fact("accepted gap", super::gaps::line(gap)));
-    status.chores.last_loss(LOSS_DAYS, now_ms).into_iter().for_each(|(_, text)| table.fact("files gone", text));
     if let Some(agent) = agent {
         let last =
             agent.history().next().map(|(_, outcome, _)| format!(". Last: {} ('potluck agent log')", outcome.text()));
@@ -141,18 +139,18 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, now_ms)) {
         table.fact("copy", line);
     }
-    add_concerns(status, &mut table);
+    add_history(status, &mut table);
+    add_problems(status, &mut table);
     if let Some(reports) = &status.reports {
         add_cluster(status, &mut table, reports);
     }
-    status.new_machines().into_iter().for_each(|text| table.fact("new machines", text));
-    for wait in status.waiting() {
+    for wait in status.unfinished_work() {
         table.fact("waiting", human::name(wait.as_bytes()));
     }
     table
 }
 
-fn add_concerns(status: &Status, table: &mut Table) {
+fn add_history(status: &Status, table: &mut Table) {
     if let Some(guard) = &status.guard {
         table.fact("theft", human::name(guard.text().as_bytes()));
         if !guard.searched && guard.delay_seconds > 0 && status.backups.is_some() {
@@ -160,7 +158,6 @@ fn add_concerns(status: &Status, table: &mut Table) {
                 if guard.unchecked.is_empty() { "large deletions".into() } else { guard.unchecked.join(" and ") };
             table.fact("history", format!("not searched for {what} in time: 'potluck check' does that"));
         }
-        guard.large_deletions.iter().for_each(|large| table.fact("MUCH IS GONE", large.text()));
     }
     match status.forgotten {
         Some(0) => {}
@@ -171,12 +168,29 @@ fn add_concerns(status: &Status, table: &mut Table) {
         None if status.backups.is_some() => table.fact("deleted", "not known: 'potluck undelete' searches longer"),
         None => {}
     }
-    let (stored, of_all) = (status.answer_on_stored(), status.verdict_on_stored());
-    let is_in_verdict = status.answer() != stored;
-    for Concern { text, advice, .. } in status.concerns().iter().skip(is_in_verdict.into()) {
-        table.fact("careful", human::name(format!("{text}. {advice}").as_bytes()));
+}
+
+fn add_problems(status: &Status, table: &mut Table) {
+    let answer = status.answer();
+    let problems = status.problems();
+    for problem in problems.iter().filter(|problem| !answer.text.contains(&problem.text)) {
+        let label = match problem.kind {
+            // The line "stored data" has these.
+            ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown => continue,
+            ProblemKind::Deleted => "MUCH IS GONE",
+            ProblemKind::Shrunk => "files gone",
+            ProblemKind::Joined => "new machines",
+            _ if problem.effect == Effect::None => "note",
+            _ => "careful",
+        };
+        table.fact(label, human::name(problem.line().as_bytes()));
     }
-    if is_in_verdict {
+    if problems.iter().all(|problem| problem.kind != ProblemKind::Joined) {
+        status.new_machines().into_iter().for_each(|text| table.fact("new machines", text));
+    }
+    let stored = status.answer_on_stored();
+    let of_all = status.verdict_on_stored();
+    if answer != stored {
         table.fact("stored data", stored.text.strip_prefix("Yes. ").unwrap_or(&stored.text));
     }
     if of_all.answer != stored.answer {

@@ -160,13 +160,8 @@ impl Report {
                 (ms > 0).then_some(ms / 1000),
             );
         }
-        gauges.add(
-            "trouble",
-            "1 for each cause of a notice",
-            told.causes().map(|(cause, _)| (label("cause", cause.words().0), 1)),
-        );
+        told.add_metrics(&mut gauges);
         add_gaps(&mut gauges, &Choices::of(vault).apply(&journal.gaps));
-        gauges.one("undelivered_notices", "Notices that wait for their channel", told.outbox.len() as u64);
         gauges.into_text()
     }
 }

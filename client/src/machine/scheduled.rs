@@ -49,6 +49,7 @@ pub(crate) async fn of(
         let mut job = ScheduledBackup::default();
         (job.profile, job.flaw) =
             (vault.nightly_profile(), Some("nightly.toml is gone, and 'potluck join' writes a new one".into()));
+        job.is_nightly = true;
         found.push(job);
     }
     // Removing any other profile is the way to say that its job has ended.
@@ -60,12 +61,9 @@ pub(crate) async fn of(
         let mut job = ScheduledBackup::default();
         job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
         if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
-            match Settings::read(vault) {
-                Ok(settings) => {
-                    job.lacks_agent = settings.is_some_and(|it| it.enabled) && AgentFolder::beside(vault).has_died()
-                }
-                Err(why) => job.flaw = Some(why.to_string()),
-            }
+            let has_agent = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
+            job.is_nightly = true;
+            job.lacks_agent = has_agent && AgentFolder::beside(vault).has_died();
             job.awaits_recovery = Recovery::is_pending(vault);
         }
         (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);

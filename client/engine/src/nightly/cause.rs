@@ -26,6 +26,8 @@ pub enum Cause {
     Words,
     Copy,
     Version,
+    Adopted,
+    Replaced,
 }
 
 impl Cause {
@@ -58,6 +60,8 @@ impl Cause {
             Self::Words => ("words", "do you still have your recovery sheet?"),
             Self::Copy => ("copy", "your copy is old"),
             Self::Version => ("version", "your friends run a newer Potluck"),
+            Self::Adopted => ("adopted", "old backups will be thinned out"),
+            Self::Replaced => ("replaced", "this computer has been replaced"),
         }
     }
 }

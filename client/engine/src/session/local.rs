@@ -8,6 +8,6 @@ pub mod home;
 pub(super) mod lineage;
 mod paper;
 pub(super) mod previews;
-mod recovery;
+pub(super) mod recovery;
 mod shortcuts;
 mod vetting;

@@ -21,6 +21,7 @@ const FEW: u64 = 10;
 
 /// What a vault had at some time, and lacks now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(Default))]
 #[non_exhaustive]
 pub struct LargeDeletion {
     /// That time, in milliseconds since 1970.
@@ -114,15 +115,19 @@ impl LargeDeletion {
     /// What has happened, and the command that undoes it.
     #[must_use]
     pub fn text(&self) -> String {
+        format!("{}. If that was not meant: potluck undelete --since {}", self.extent(), dates::exact(self.since_ms))
+    }
+
+    /// What has gone since when, as a part of a sentence.
+    pub(crate) fn extent(&self) -> String {
         let more = if self.files >= MANY as u64 { " or more" } else { "" };
         let snapshots = (self.snapshots > 0).then(|| format!("{} deleted", human::count(self.snapshots, "snapshot")));
         let files =
             (self.files > 0).then(|| format!("{}{more} deleted or rewritten", human::count(self.files, "file")));
         format!(
-            "{} since {}. If that was not meant: potluck undelete --since {}",
+            "{} since {}",
             Vec::from_iter(snapshots.into_iter().chain(files)).join(" and "),
             human::date(self.since_ms),
-            dates::exact(self.since_ms)
         )
     }
 }

@@ -3,15 +3,14 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use potluck_engine::agent::{AgentFile, Findings, Hold, Journal, Settings, Told};
-use potluck_engine::recovery::Recovery;
+use potluck_engine::health::{Findings, Told};
+use potluck_engine::nightly::{AgentFile, Journal, Settings, awaits_friends, to_spread};
+use potluck_proto::notice::Urgency;
 
 use crate::cli::context::Context;
 use crate::cli::status;
-use crate::machine::agent_report::Report;
 use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Choices, Copies, Session, VaultFolder};
-use crate::tasks::routine::{Record, awaits_friends, to_spread};
+use crate::session::{Session, VaultFolder};
 
 /// A cluster that cannot be asked must not hold back the notices about the backups.
 const SURVEY_DEADLINE: Duration = Duration::from_secs(420);
@@ -34,34 +33,18 @@ async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
 
 pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, now_ms) = (context.folder()?, (context.environment.clock)());
-    let (mut journal, mut told, settings) = (Journal::read(&vault), Told::read(&vault), Settings::read(&vault));
-    journal.gaps = Choices::of(&vault).apply(&journal.gaps);
-    let hold = Report::of(&vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
-    let hold = hold.or(Recovery::is_pending(&vault).then_some(Hold::Recovery));
-    let records = [vault.clone(), vault.nightly_home().vault(DEFAULT_VAULT)?].map(|it| Record::all(&it));
-    let is_nightly =
-        |record: &Record| record.profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok();
-    let by_hand_ms = records.into_iter().flatten().flatten().filter(is_nightly).filter_map(|it| it.succeeded_ms).max();
-    let mut findings = Findings::of_runs(&journal, by_hand_ms, hold, now_ms);
-    findings.add_paper(vault.words_checked_ms(), now_ms);
-    findings.add_copies(&Copies::of(&vault), now_ms);
-    if let Ok(table) = vault.known_members() {
-        findings.add_versions(env!("CARGO_PKG_VERSION"), table.members().map(|record| &record.software[..]));
+    let mut told = Told::read(&vault);
+    // The targets of the last look hear of settings that cannot be read.
+    if let Ok(settings) = Settings::read(&vault) {
+        told.aim(settings.unwrap_or_default().notify);
     }
-    // The targets of the last look hear of a file that cannot be read.
-    match settings {
-        Ok(settings) => told.aim(settings.unwrap_or_default().notify),
-        Err(_) => findings.add_unreadable_settings(),
-    }
-    if told.write(&vault).is_err() {
-        findings.add_full_disk();
-    }
-    if told.is_survey_due(&journal, now_ms) {
-        if let Ok(Ok(status)) =
-            tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context, Some(SEARCH_DEADLINE)))).await
-        {
-            findings.add(&status);
-        }
+    let surveys = told.is_survey_due(&Journal::read(&vault), now_ms);
+    let survey = tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context, Some(SEARCH_DEADLINE))));
+    let mut status =
+        if surveys && let Ok(status) = survey.await { status? } else { status::at_home(context, &vault).await };
+    status.local.is_disk_full = told.write(&vault).is_err();
+    let findings = Findings::of(&status);
+    if surveys {
         told.surveyed(&findings, now_ms);
     }
     told.spreadable_ms = may_spread(context, &vault).await.then(|| told.spreadable_ms.unwrap_or(now_ms));
@@ -71,7 +54,9 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let mut failures = BTreeMap::new();
     for mut letter in std::mem::take(&mut told.outbox) {
         if let Entry::Vacant(failure) = failures.entry(letter.channel) {
-            let Err(why) = potluck_notify::send(&told.targets, letter.channel, &letter.notice).await else { continue };
+            let urgency = letter.urgency.unwrap_or(Urgency::High);
+            let sent = potluck_notify::send_with_urgency(&told.targets, letter.channel, &letter.notice, urgency).await;
+            let Err(why) = sent else { continue };
             failure.insert(why.to_string());
         }
         letter.failure = failures.get(&letter.channel).cloned();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use potluck_engine::agent::Told;
+use potluck_engine::health::{Findings, Told};
 use potluck_engine::nightly::{
     AgentFile, Cause, Journal, Outcome, Profile, RunReport, Settings, StepFacts, StepKind, lacks_key, unattended,
 };
@@ -12,9 +12,9 @@ use potluck_proto::notice::{Channel, Notice};
 
 use crate::cli::context::Context;
 use crate::cli::profile::ProfileRun;
-use crate::cli::{Hosted, gaps, os, signalled};
+use crate::cli::{Hosted, gaps, os, signalled, status};
 use crate::machine::agent_folder::AgentFolder;
-use crate::session::{Environment, Lineage, Session, SessionError};
+use crate::session::{Environment, Lineage, Session, SessionError, VaultFolder};
 use crate::tasks::housekeeping::Housekeeping;
 use crate::vault::gaps::GapKind;
 use crate::{ExitCode, human};
@@ -45,12 +45,16 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         journal.detail([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
     }
     journal.write(&vault)?;
-    ping(context, &settings, report.outcome()).await;
+    ping(context, &vault, &settings, report.outcome()).await;
     if housekeeping.is_err() {
         return Ok(());
     }
 
-    if Told::read(&vault).has_told(Cause::Thinning) {
+    let told = Told::read(&vault);
+    if let Some(event_ms) = told.told_event(Cause::Adopted) {
+        journal.chores.note_adoption_notice(event_ms, begun_ms);
+    }
+    if told.has_told(Cause::Thinning) {
         journal.chores.note_warning(begun_ms);
     }
     journal.chores.begin(begun_ms);
@@ -69,11 +73,15 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     Ok(journal.write(&vault)?)
 }
 
-async fn ping(context: &Context<'_>, Settings { notify, .. }: &Settings, outcome: Outcome) {
+async fn ping(context: &Context<'_>, vault: &VaultFolder, Settings { notify, .. }: &Settings, outcome: Outcome) {
     let has_result = matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed);
     if has_result && !notify.ping.is_empty() {
+        // The look that follows this run saves what it finds.
+        let mut told = Told::read(vault);
+        let status = Box::pin(status::at_home(context, vault)).await;
+        told.take_in(Findings::of(&status), status.now_ms);
         let (cause, title, text) = Default::default();
-        let notice = Notice { cause, title, text, is_good: outcome == Outcome::Done };
+        let notice = Notice { cause, title, text, is_good: !told.fails_ping() };
         potluck_notify::send(notify, Channel::Ping, &notice).await.unwrap_or_else(|why| context.screen.warn(why));
     }
 }

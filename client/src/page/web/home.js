@@ -5,6 +5,7 @@ import { showDoors } from "./club.js";
 import { showCopies } from "./copies.js";
 import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
 import { showGapsAndClub } from "./gaps.js";
+import { showProblems } from "./problems.js";
 
 /** How long a verdict is shown before it is asked again, and one that is not known. */
 const VERDICT_MS = 60_000;
@@ -35,15 +36,14 @@ function showVerdict({ answer, text, advice }) {
   const [, first = "", rest = ""] = text.match(/^([^.:]*)[.:]? ?(.*)$/s) ?? [];
   part("verdict").className = answer;
   fill("answer", make("strong", {}, `${first}.`), " ", capital(plain(rest)));
-  const own = advice?.startsWith("'potluck gaps'") ? "The list below names the files."
-    : advice?.includes("'potluck run ") ? "The list below says more. “Back up now” tries again." : null;
-  fill("advice", own ?? plain(advice ?? ""));
+  fill("advice", plain(advice ?? ""));
 }
 
 /** @param {unknown} why */
 const doubt = (why) => showVerdict({ answer: "unknown", text: `Not known: ${why instanceof Error ? why.message : why}.`, advice: null });
 
-async function askVerdict() {
+/** @param {string[]} undelivered */
+async function askVerdict(undelivered) {
   if (status && Date.now() > dueMs + VERDICT_MS) doubt("asking the machines again");
   isAsking = true;
   const asked = lastRun;
@@ -53,6 +53,7 @@ async function askVerdict() {
   if (!status) return;
   const { answer, last_backup: last, room, share } = status;
   showVerdict(answer);
+  showProblems(status, undelivered);
   showDoors();
   showGapsAndClub(status, () => (dueMs = 0));
   if (last) {
@@ -118,36 +119,18 @@ function showRecovery(activity) {
   fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, line)));
 }
 
-/** @param {Activity | null} activity */
-function showCauses(activity) {
-  // The verdict is newer than the agent's last look, and says these itself.
-  const causes = (activity?.causes ?? []).filter(({ cause }) => !["no", "careful", "deleted", "left-out"].includes(cause));
-  const all = [
-    ...(status?.guard?.large_deletions ?? []).map(({ since_ms: ms }) => ({
-      title: "much was deleted",
-      text: `It began after ${date(ms)}. If that was not meant, run: potluck undelete --since ${new Date(ms).toISOString()}`,
-    })),
-    ...(status && status.safety.text.endsWith("not affected.") ? [{ title: "another member’s data", text: status.safety.text }] : []),
-    ...causes,
-    ...(activity?.undelivered ?? []).map((text) => ({ title: "a notice has not reached you", text: `By ${text}.` })),
-  ];
-  part("causes").hidden = all.length === 0;
-  fill("causes", ...all.flatMap(({ title, text }) => [make("h2", {}, capital(title)), make("p", {}, text.replace("'potluck open'", "The list below"))]));
-}
-
 export async function refresh() {
   try {
     const activity = await call("activity", {});
     part("back-up").hidden = !activity;
     if (activity) showActivity(activity);
     else tile("next", "Not planned here", "Choose folders under Settings.");
-    showCauses(activity);
     showRecovery(activity);
     part("copies-part").hidden = !activity;
     showCopies(activity?.copies ?? []);
-    const run = JSON.stringify(activity?.runs[0] ?? null);
+    const run = JSON.stringify([activity?.runs[0], activity?.undelivered]);
     if (run !== lastRun) [lastRun, dueMs] = [run, Math.min(dueMs, Date.now())];
-    if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict();
+    if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict(activity?.undelivered ?? []);
   } catch (error) {
     doubt(error);
     dueMs = 0;

@@ -31,7 +31,7 @@ async function route() {
 addEventListener("hashchange", route);
 // Nothing of the files stays in a locked page. It is not loaded again, as another program may have the port by now.
 addEventListener("locked", () => {
-  for (const id of ["grid", "trail", "day", "runs", "tree", "put-text"]) part(id).replaceChildren();
+  for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text"]) part(id).replaceChildren();
   part("putting").hidden = true;
   part("invitation").hidden = true;
   clearSetup();

@@ -32,7 +32,6 @@ export interface Activity {
   next_ms: number;
   paused_until_ms: number | null;
   runs: { begun_ms: number; outcome: string; text: string[] }[];
-  causes: { cause: string; title: string; text: string }[];
   undelivered: string[];
   recovery: {
     host: string; bytes: number; total_bytes: number; files: number; put_aside: number; aside: string;
@@ -85,6 +84,10 @@ export interface Member {
   name: string; own: boolean; last_backup_ms: number | null; tells_club: boolean; machines: [string, string][];
 }
 
+export interface Remedy { action: string; label: string; line: string }
+
+export interface Problem { kind: string; text: string; advice: string; remedy: Remedy | null }
+
 export interface Status {
   answer: Status["safety"];
   gaps: Gap[] | null;
@@ -94,7 +97,7 @@ export interface Status {
   concerns: { kind: string; text: string }[];
   last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;
   other_backups: unknown[] | null;
-  guard: { large_deletions: { since_ms: number }[] } | null;
+  problems: Problem[];
   room: { cluster_bytes: number | null; quota_bytes: number | null };
   share: { given_bytes: number; taken_bytes: number } | null;
 }

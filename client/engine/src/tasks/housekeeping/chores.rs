@@ -56,7 +56,7 @@ pub struct Chores {
     /// The last day on which a chore failed, and the number of such days in a row.
     failed: (u64, u32),
     /// The seed of a sample that showed damage. The same sample is read until it is sound.
-    pub(super) damaged: Option<u64>,
+    pub(crate) damaged: Option<u64>,
     /// While chores are unfinished: when they began, or last made progress.
     pub(super) advanced_ms: Option<u64>,
 }
@@ -122,7 +122,11 @@ impl Chores {
         let clock = "This computer's clock differs from the other machines' by more than a day. Until it is set, no old backup is thinned out.";
         damaged
             .or(self.true_ms.map(|_| clock))
-            .or((self.failed.1 >= STUCK_DAYS).then_some("Thinning or checking has failed for two weeks."))
+            .or(self.is_stuck().then_some("Thinning or checking has failed for two weeks."))
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.failed.1 >= STUCK_DAYS
     }
 
     /// The last large loss, if it was found within so many days: when that was, and how its files come back.

@@ -41,7 +41,7 @@ pub struct Reports {
     /// Too few machines answer for the asking vault to save a backup.
     #[doc(hidden)]
     pub missing_quorum: Option<MissingQuorum>,
-    room: Room,
+    pub(crate) room: Room,
     labels: BTreeMap<NodeId, String>,
 }
 

@@ -7,10 +7,9 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use super::concerns::{Concern, Kind};
+use crate::human;
 use crate::session::{Session, SessionError, State};
 use crate::tasks::deletions::LargeDeletion;
-use crate::{dates, human};
 
 /// How long the search may take while a person waits.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
@@ -82,15 +81,6 @@ impl Guarded {
             self.unchecked.push("prunes that leave out data in use");
         }
         self.searched = self.unchecked.is_empty();
-    }
-
-    /// The reason to act at once, if the search has found one.
-    #[must_use]
-    pub fn concern(&self) -> Option<Concern> {
-        let since = dates::exact(self.misled_since_ms?);
-        let text = "a device has told the nodes to delete data that this vault still needs".into();
-        let advice = format!("It may be stolen or infected: run 'potluck vault recover --stolen --since {since}'.");
-        Some(Concern { kind: Kind::Deleted, text, advice })
     }
 
     /// The lock and the delay, in a line.

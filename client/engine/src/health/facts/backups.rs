@@ -22,7 +22,7 @@ pub(super) fn time_to_prune(kept: &[ListedSnapshot], is_locked: bool) -> Option<
 }
 
 /// The newest backups into a vault.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Backups {
     /// The snapshot that 'latest' names.
     pub last: Option<ListedSnapshot>,

@@ -9,28 +9,18 @@ use serde::Serialize;
 
 use crate::session::Session;
 
-/// A member whose last backup is older counts as stopped.
-const STOPPED_MS: u64 = 3 * 86_400_000;
-
 /// One member.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Member {
     pub(crate) name: String,
     /// It is the member who asks.
-    own: bool,
+    pub(crate) own: bool,
     /// `None` if its devices have told no node that answers.
     pub(crate) last_backup_ms: Option<u64>,
     /// It has agreed that the others are told when its backups stop.
-    tells_club: bool,
+    pub(crate) tells_club: bool,
     /// Each machine's name and state.
-    machines: Vec<(String, &'static str)>,
-}
-
-impl Member {
-    /// Whether the others should hear that its backups have stopped.
-    pub(crate) fn needs_a_call(&self, now_ms: u64) -> bool {
-        !self.own && self.tells_club && self.last_backup_ms.is_some_and(|ms| now_ms.saturating_sub(ms) > STOPPED_MS)
-    }
+    pub(crate) machines: Vec<(String, &'static str)>,
 }
 
 /// The members by name. A vault without a known owner, and a zone without a vault, are members of their own.

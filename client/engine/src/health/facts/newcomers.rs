@@ -7,12 +7,12 @@ use crate::human;
 use crate::session::Session;
 
 /// A machine that this device has first seen within the last 30 days.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Newcomer {
-    name: String,
-    id: String,
+    pub(crate) name: String,
+    pub(crate) id: String,
     /// The machine that has invited it; `None` if the cluster's key has.
-    admitted_by: Option<String>,
+    pub(crate) admitted_by: Option<String>,
     pub(crate) seen_ms: u64,
     pub(crate) vetted: bool,
 }
@@ -36,8 +36,8 @@ impl Newcomer {
         }))
     }
 
-    /// The first few in a sentence, and what to do about them. `None` if there are none.
-    pub(crate) fn text(all: &[&Self]) -> Option<String> {
+    /// The first few, as a part of a sentence.
+    pub(crate) fn names(all: &[&Self]) -> String {
         const NAMED: usize = 5;
         let one = |it: &&Self| {
             let by = it.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
@@ -45,13 +45,17 @@ impl Newcomer {
         };
         let mut named = Vec::from_iter(all.iter().take(NAMED).map(one));
         named.extend((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)));
+        named.join("; ")
+    }
+
+    /// What to do about them.
+    pub(crate) fn advice(all: &[&Self]) -> String {
         let vetting = match all.iter().all(|it| it.vetted) {
             true => "",
             false => {
                 " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."
             }
         };
-        let advice = "If one belongs to nobody in the club, the founder runs 'potluck node evict'.";
-        (!all.is_empty()).then(|| format!("{}. {advice}{vetting}", named.join("; ")))
+        format!("If one belongs to nobody in the club, the founder runs 'potluck node evict'.{vetting}")
     }
 }

@@ -1,14 +1,13 @@
-//! Whether a person's files are safe: the verdict, the last backup, the room left, and what waits.
+//! Gathers what is known of a member's files: the nodes' verdict, the backups, the room, and this computer's own notes.
 //!
-//! The nodes judge what is stored, and `concerns` adds what they cannot know about these files. A part that cannot be
-//! found out hides no other. The advice names commands, because it is a part of the verdict, as the nodes' advice is.
+//! A part that cannot be found out hides no other. What follows from the facts is for `rules` to say.
 
 mod backups;
-pub(crate) mod club;
+mod club;
 mod computer;
-mod concerns;
 mod guard;
-pub(crate) mod newcomers;
+mod local;
+mod newcomers;
 mod reports;
 mod waits;
 
@@ -17,24 +16,22 @@ use std::time::Duration;
 use potluck_proto::id::{Digest, VaultId};
 use potluck_proto::shares::Account;
 use potluck_proto::verdict::{Answer, Overview, State, Verdict};
-use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 pub use self::backups::Backups;
+pub(super) use self::club::Member;
+pub(super) use self::computer::BY_HAND_MS;
 pub use self::computer::Computer;
-use self::concerns::Nightly;
-pub(crate) use self::concerns::OVERDUE_MS;
-pub use self::concerns::{Concern, ScheduledBackup};
 pub use self::guard::Guarded;
-use self::newcomers::Newcomer;
+pub use self::local::{LocalFacts, ScheduledBackup};
+pub(super) use self::newcomers::Newcomer;
 pub use self::reports::Reports;
-use super::housekeeping::Chores;
-use super::{Observer, TaskError, waiting};
 use crate::archive::readable_snapshots;
-use crate::exit::ExitCode;
+use crate::computers::{self, ComputerRecord};
 use crate::human;
-use crate::session::{self, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
+use crate::session::{self, CatalogFault, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
+use crate::tasks::housekeeping::Chores;
+use crate::tasks::{Observer, TaskError, waiting};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
@@ -84,22 +81,48 @@ pub struct Status {
     pub own_absence: Option<String>,
     /// The time by which backups are overdue, in milliseconds since 1970.
     pub now_ms: u64,
-    id: Option<VaultId>,
-    quota: Option<Quota>,
-    nightlies: Vec<Nightly>,
-    concerns: Vec<Concern>,
-    rolled_back: bool,
-    pub(crate) is_sheet_stale: bool,
-    pub(crate) club: Vec<club::Member>,
-    pub(crate) newcomers: Vec<Newcomer>,
+    /// What this computer has noted.
+    #[doc(hidden)]
+    pub local: LocalFacts,
+    pub(super) id: Option<VaultId>,
+    pub(super) quota: Option<Quota>,
+    pub(super) computers: Vec<ComputerRecord>,
+    pub(super) faults: Vec<StateFault>,
+    pub(super) catalog_fault: Option<CatalogFault>,
+    pub(super) rolled_back: bool,
+    pub(super) sheet_doubt: Option<String>,
+    pub(super) club: Vec<Member>,
+    pub(super) newcomers: Vec<Newcomer>,
+}
+
+/// What is wrong with the vault as a whole.
+pub(super) enum StateFault {
+    /// No member has its newest state.
+    StateLost,
+    /// Acknowledged commits cannot be read, and no absent node may have them.
+    CommitsLost,
+    /// The same, while an absent node may have them.
+    CommitsUnread,
+    /// It had something, and has nothing.
+    Emptied,
+    /// The cluster's operator has ended it.
+    Ended { kept_until_ms: u64 },
 }
 
 impl Status {
+    /// The facts before anybody is asked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn at_home(local: LocalFacts, now_ms: u64) -> Self {
+        let chores = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
+        Self { chores, now_ms, local, ..Self::default() }
+    }
+
     /// Asks the nodes, and reads the session's vault. After an error, all that was found out before it stays.
     pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
-        self.concerns.extend(session.ended().as_ref().map(concerns::of_end));
-        self.concerns.extend(computer::recovery_concerns(session.folder()));
+        self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
+        self.local.recovery = session.folder().recovery_standing();
         let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
         (self.id, self.quota, self.newcomers) = (Some(session.vault_id()), quota, Newcomer::all(session));
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
@@ -123,12 +146,18 @@ impl Status {
             self.club =
                 self.reports.iter().flat_map(|it| club::members(session, &it.overview, heard.clone())).collect();
         }
-        self.concerns.extend(self.guard.insert(guard).concern());
+        self.guard = Some(guard);
+        // The nodes may just have told of a revocation.
+        for job in &mut self.scheduled {
+            let other = job.device.filter(|device| *device != session.device());
+            job.is_revoked |= other.is_some_and(|device| session.folder().has_revoked(device).unwrap_or(false));
+        }
+        self.catalog_fault = session.catalog_fault().await;
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
-        self.is_sheet_stale = session.sheet_doubt().is_some();
-        self.waits.extend(session.coding_doubt().into_iter().chain(session.sheet_doubt()));
+        self.sheet_doubt = session.sheet_doubt();
+        self.waits.extend(session.coding_doubt());
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
     }
 
@@ -136,14 +165,15 @@ impl Status {
         let (state, of_night) = tokio::join!(session.state(), session.nightly_rollback());
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
-            self.concerns.extend(session.lost_state().await?.filter(|it| it.away == 0).map(|_| concerns::of_state()));
+            self.faults.extend(session.lost_state().await?.filter(|it| it.away == 0).map(|_| StateFault::StateLost));
         }
         let mut state = state?;
         state.rollback = state.rollback.or(of_night);
         self.rolled_back = state.rollback.is_some();
         self.waits.extend(doubts(&state));
         if state.lacks_commits() {
-            self.concerns.push(concerns::of_commits(session.lost_commits(&state).await?.are_final()));
+            let are_lost = session.lost_commits(&state).await?.are_final();
+            self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
         }
         let kept = match readable_snapshots(session, &state, observer).await? {
             // The strict listing fails if the snapshots are only out of reach.
@@ -156,7 +186,7 @@ impl Status {
             backups::time_to_prune(&kept, session.guard().epoch > 0)
                 .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
         );
-        self.nightlies = Nightly::among(session.devices(&state).await?, &kept, session.now_ms());
+        self.computers = computers::list(session, &state, &kept).await?;
         self.computer = Some(Computer::among(session, &state, &kept).await);
         self.backups = Some(backups);
         Ok(state)
@@ -170,50 +200,15 @@ impl Status {
         // A new vault is empty too, but has never been pruned.
         let had_data = self.forgotten > Some(0) || state.sweep != Some(Digest::default());
         if had_data && state.files == 0 && !state.lacks_commits() && self.last_backup().is_none() {
-            self.concerns.push(concerns::of_deletion(self.forgotten != Some(0)));
+            self.faults.push(StateFault::Emptied);
         }
-    }
-
-    /// The reasons to be careful that the nodes cannot know, the worst first.
-    #[must_use]
-    pub fn concerns(&self) -> Vec<Concern> {
-        let mut all = self.concerns.clone();
-        all.extend(self.is_staging_stuck.then(concerns::of_staging));
-        all.extend(self.chores.stalled_ms(self.now_ms).map(concerns::of_chores));
-        all.extend(concerns::of_backups(&self.nightlies, &self.scheduled, self.now_ms));
-        all.extend(self.computer.iter().flat_map(|it| it.concerns(&self.scheduled, self.now_ms)));
-        all.extend(self.is_gateway_down.then(concerns::of_gateway));
-        all.sort_by_key(|concern| concern.kind);
-        all
     }
 
     /// The machines that are still being vetted, in a line.
     #[must_use]
     pub fn new_machines(&self) -> Option<String> {
-        Newcomer::text(&Vec::from_iter(self.newcomers.iter().filter(|it| !it.vetted)))
-    }
-
-    /// The answer to "is the data safe?", for this computer and this member's vault.
-    #[must_use]
-    pub fn answer(&self) -> Verdict {
-        concerns::verdict(self.answer_on_stored(), &self.concerns())
-    }
-
-    /// The worse of [`Status::answer`] and the verdict on the whole cluster. Scripts and the exit code go by this.
-    #[must_use]
-    pub fn verdict(&self) -> Verdict {
-        concerns::verdict(self.verdict_on_stored(), &self.concerns())
-    }
-
-    /// The answer without what is overdue, has failed or is lacking. The agent judges that itself.
-    pub(crate) fn verdict_without_schedules(&self) -> Verdict {
-        use concerns::Kind::{Failed, Gap, Overdue, Timer, Unread, Unsaved};
-        let some_sleep = self.may_miss_a_node();
-        let mut concerns = self.concerns();
-        concerns.retain(|it| {
-            !(matches!(it.kind, Overdue | Failed | Timer | Gap | Unsaved) || (some_sleep && it.kind == Unread))
-        });
-        concerns::verdict(self.answer_on_stored(), &concerns)
+        let new = Vec::from_iter(self.newcomers.iter().filter(|it| !it.vetted));
+        (!new.is_empty()).then(|| format!("{}. {}", Newcomer::names(&new), Newcomer::advice(&new)))
     }
 
     /// [`Status::answer`] without the concerns.
@@ -255,29 +250,26 @@ impl Status {
         Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
     }
 
-    /// How a command should end. `failure` is the code of the error, if asking has failed.
+    /// The part of [`Status::waiting`] that is no problem.
+    #[doc(hidden)]
     #[must_use]
-    pub fn exit(&self, failure: Option<ExitCode>) -> ExitCode {
-        let verdict = self.verdict();
-        match (verdict.answer, failure) {
-            (Answer::Unknown, Some(code)) => code,
-            (Answer::Unknown, None) if self.rolled_back => ExitCode::Damaged,
-            (Answer::Unknown, None) if verdict.counting && !self.concerns().is_empty() => ExitCode::Careful,
-            _ => ExitCode::of_verdict(&verdict),
-        }
-    }
-
-    /// All that waits, for a person or for the cluster.
-    #[must_use]
-    pub fn waiting(&self) -> Vec<String> {
-        let (mut all, overview) = (self.waits.clone(), self.reports.as_ref().map(|reports| &reports.overview));
-        all.extend(waits::of_room(self.reports.as_ref().map(Reports::room), self.room_by_quota()));
-        all.extend(self.chores.crowded_ms.map(|_| waits::CROWDED.into()));
-        all.extend(self.account().and_then(|account| account.days_left).map(waits::of_growth));
+    pub fn unfinished_work(&self) -> Vec<String> {
+        let overview = self.reports.as_ref().map(|reports| &reports.overview);
+        let mut all = self.waits.clone();
         all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
         all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
         all.extend(overview.filter(|_| self.own_absence.is_none()).and_then(waits::of_split));
         all
+    }
+
+    /// The time by the other machines' clocks, if the last run found this computer's clock wrong.
+    pub(super) fn true_ms(&self) -> u64 {
+        self.chores.true_ms.unwrap_or(self.now_ms)
+    }
+
+    /// About how many bytes of files can still be stored.
+    pub(super) fn room(&self) -> Option<u64> {
+        Some(self.reports.as_ref()?.room().min(self.room_by_quota().unwrap_or(u64::MAX)))
     }
 
     /// Whether any node does not answer, or none could be asked.
@@ -309,39 +301,6 @@ impl Status {
     #[must_use]
     pub fn last_backup(&self) -> Option<&ListedSnapshot> {
         self.backups.as_ref()?.last.as_ref()
-    }
-}
-
-impl Serialize for Status {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let reports = self.reports.as_ref();
-        json!({
-            "safety": self.verdict(),
-            "answer": self.answer(),
-            "concerns": self.concerns(),
-            "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
-            "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
-            "club": self.club,
-            "new_machines": self.newcomers,
-            "deleted_snapshots": self.forgotten,
-            "guard": self.guard,
-            "name": self.vault.as_ref().map(VaultFolder::name),
-            "cluster": reports.map(|reports| reports.cluster.to_string()),
-            "last_backup": self.last_backup(),
-            "other_backups": self.backups.as_ref().map(|backups| &backups.others),
-            "changed_ms": self.changed_ms(),
-            "machines": reports.map(|reports| reports.machines().collect::<Value>()),
-            "room": {
-                "cluster_bytes": reports.map(Reports::room),
-                "quota_bytes": self.room_by_quota(),
-                "limit": reports.and_then(Reports::room_limit),
-            },
-            "share": self.account(),
-            "shares": reports.map(|reports| &reports.shares),
-            "odds": reports.map(|reports| reports.odds),
-            "waiting": self.waiting(),
-        })
-        .serialize(serializer)
     }
 }
 

@@ -5,7 +5,9 @@ use potluck_proto::notice::Channel;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::*;
+use super::healthy;
+use crate::health::{Findings, Letter, Told};
+use crate::nightly::{Circumstances, DAY_MS, HOUR_MS, Hold, Journal, MINUTE_MS, Next, Outcome, Settings};
 
 /// A midnight in UTC.
 const START_MS: u64 = 20_000 * DAY_MS;
@@ -76,7 +78,7 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
                 }
                 if told.is_look_due(&journal, now) {
                     if told.is_survey_due(&journal, now) {
-                        told.surveyed(&Findings { causes: [(Cause::No, None)].into(), revision: 0 }, now);
+                        told.surveyed(&Findings::of(&healthy()), now);
                     }
                     told.judge(Findings::of_runs(&journal, None, hold, now), &[Channel::Mail], "desk", now);
                 }
@@ -87,9 +89,11 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
                         "failed" => has_failed,
                         other => other == "overdue" && late_for > 0,
                     };
-                    let is_repeated = said.iter().any(|(cause, ms)| *cause == notice.cause && now - ms < 7 * DAY_MS);
+                    // A failure is told once more when it has made the backup overdue.
+                    let news = format!("{} {}", notice.cause, notice.text.contains("No backup has succeeded"));
+                    let is_repeated = said.iter().any(|(old, ms)| *old == news && now - ms < 7 * DAY_MS);
                     assert!(has_cause && !is_repeated, "seed {seed}, day {day}: {notice:?}");
-                    said.extend((!notice.is_good).then_some((notice.cause, now)));
+                    said.extend((!notice.is_good).then_some((news, now)));
                     notices += 1;
                 }
                 let must_know = has_failed || late_for > 8 * HOUR_MS;
@@ -102,26 +106,4 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
         }
         assert!(notices > 10 && journal.runs.len() <= 50, "seed {seed}: {notices}");
     }
-}
-
-#[test]
-fn a_newer_version_is_told_once_two_members_run_it() {
-    let told = |members: &[&str]| {
-        let mut findings = Findings::default();
-        findings.add_versions("0.4.0", members.iter().copied());
-        findings.causes.remove(&Cause::Version).flatten().map(|finding| finding.text)
-    };
-    assert_eq!(told(&["potluck 0.4.0", "potluck 9.0.0", "potluck 0.3.0"]), None);
-    assert_eq!(told(&["potluck 0.5.0 from evil.example"; 2]), None);
-    assert!(told(&["potluck 0.4.0", "potluck 9.0.0", "potluck 0.10.0"]).unwrap().contains("0.10.0"));
-}
-
-#[test]
-fn a_copy_is_missed_after_a_month() {
-    let is_missed = |days: u64| {
-        let (mut findings, copies) = (Findings::default(), r#"{"/c": {"updated_ms": 1}}"#);
-        findings.add_copies(&serde_json::from_str(copies).unwrap(), days * DAY_MS);
-        findings.causes[&Cause::Copy].is_some()
-    };
-    assert_eq!([29, 31].map(is_missed), [false, true]);
 }

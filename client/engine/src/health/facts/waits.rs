@@ -8,25 +8,6 @@ use potluck_proto::whereabouts::Way;
 
 use crate::human;
 
-pub(super) const CROWDED: &str = "room is short, so deleted files will be kept for less than 90 days: give more space \
-                                  with 'potluck join --space'";
-
-/// Advice for each kind of room that is used up.
-pub(super) fn of_room(on_cluster: Option<u64>, by_quota: Option<u64>) -> impl Iterator<Item = String> {
-    let rooms = [(on_cluster, "too few machines have room"), (by_quota, "the share or quota is used up")];
-    let used_up = rooms.into_iter().filter(|(room, _)| *room == Some(0));
-    used_up.map(|(_, why)| format!("{why}: ask for more space, or run 'potluck forget' and 'potluck prune'"))
-}
-
-/// The warning that a member has so many days left.
-pub(super) fn of_growth(days: u64) -> String {
-    format!(
-        "at the present growth, backups stop in about {}: give more space with 'potluck join --space', or run 'potluck \
-         forget' and 'potluck prune'",
-        human::count(days, "day")
-    )
-}
-
 /// How to end the wait for absent machines, if they make the data unsafe.
 pub(super) fn of_absence(overview: &Overview) -> Option<String> {
     let away: Vec<_> = overview.members.iter().filter(|member| member.state == State::Away).collect();

@@ -1,0 +1,20 @@
+//! The one place that decides what is wrong with a member's files.
+//!
+//! `facts` gathers what this computer, the nodes and the vault know. [`Status::problems`], in `rules`, is a pure
+//! function from those facts to a list of [`Problem`]s. The table in `policy` says what each kind of problem does to
+//! the answer, and when it is told. `answer` and `telling` present the list, and judge nothing themselves.
+
+mod answer;
+mod facts;
+mod policy;
+mod problem;
+mod rules;
+mod telling;
+#[cfg(test)]
+mod tests;
+
+pub use self::answer::Concern;
+pub use self::facts::{Backups, Computer, Guarded, LocalFacts, Reports, ScheduledBackup, Status, doubts};
+pub use self::policy::{Effect, Policy, ProblemKind};
+pub use self::problem::{Problem, Remedy};
+pub use self::telling::{Findings, Letter, Told};

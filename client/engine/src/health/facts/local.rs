@@ -1,0 +1,89 @@
+//! What this computer knows without asking anybody.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use potluck_proto::id::DeviceId;
+
+use crate::health::policy::ProblemKind;
+use crate::nightly::{AgentFile, Hold, Journal, Record, Settings};
+use crate::session::{Choices, Copies, Lineage, RecoveryStanding, VaultFolder};
+
+/// The facts in a vault's folder. Times are milliseconds since 1970.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct LocalFacts {
+    /// The agent's runs, if it looks after this vault.
+    pub journal: Option<Journal>,
+    /// What the agent waits for.
+    pub hold: Option<Hold>,
+    /// The agent cannot write its own files.
+    pub is_disk_full: bool,
+    /// When the agent first saw each kind of problem that it still sees.
+    pub first_seen_ms: BTreeMap<ProblemKind, u64>,
+    pub(crate) nightly_profile: PathBuf,
+    /// Why the agent's settings cannot be read.
+    pub(crate) settings_flaw: Option<String>,
+    pub(crate) recovery: Option<RecoveryStanding>,
+    pub(crate) is_shutting_out: bool,
+    pub(crate) lineage: Lineage,
+    pub(crate) words_checked_ms: Option<u64>,
+    pub(crate) copies: Copies,
+    /// This program's version, and what each member says that it runs.
+    pub(crate) version: String,
+    pub(crate) members_versions: Vec<String>,
+}
+
+impl LocalFacts {
+    /// Reads them.
+    #[must_use]
+    pub fn of(vault: &VaultFolder) -> Self {
+        let settings = Settings::read(vault);
+        // A slip in the settings does not stop the agent.
+        let has_agent = settings.as_ref().map_or(true, |it| it.as_ref().is_some_and(|it| it.enabled));
+        let mut journal = Journal::read(vault);
+        journal.gaps = Choices::of(vault).apply(&journal.gaps);
+        let table = vault.known_members();
+        Self {
+            journal: has_agent.then_some(journal),
+            nightly_profile: vault.nightly_profile(),
+            settings_flaw: settings.err().map(|why| why.to_string()),
+            recovery: vault.recovery_standing(),
+            is_shutting_out: vault.shut_out_file().exists(),
+            lineage: Lineage::of(vault),
+            words_checked_ms: vault.words_checked_ms(),
+            copies: Copies::of(vault),
+            version: env!("CARGO_PKG_VERSION").into(),
+            members_versions: table.iter().flat_map(|it| it.members().map(|record| record.software.clone())).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none())
+    }
+}
+
+/// A profile that is to run every day.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ScheduledBackup {
+    /// Its file.
+    pub profile: PathBuf,
+    /// It is the one that `join` has set up.
+    pub is_nightly: bool,
+    /// The device that it backs up with.
+    pub device: Option<DeviceId>,
+    /// That device is the nightly one, and the vault has revoked it.
+    pub is_revoked: bool,
+    /// `None` until it has run.
+    pub record: Option<Record>,
+    /// Why the profile cannot be run.
+    pub flaw: Option<String>,
+    /// The name of its timer, if that is installed and does not run.
+    pub dead_timer: Option<String>,
+    /// The agent is to run it, and does not run.
+    pub lacks_agent: bool,
+    /// It waits until a lost computer's files are back.
+    pub awaits_recovery: bool,
+}

@@ -1,0 +1,246 @@
+//! One thing that is wrong, in plain words, and what to do about it.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::policy::{ABSENCE_MS, Effect, ProblemKind};
+use crate::nightly::Cause;
+use crate::{dates, human};
+
+/// Something that a member should know. Times are milliseconds since 1970.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Problem {
+    /// Its row in the table.
+    pub kind: ProblemKind,
+    /// The profile, computer, copy or member that it is about. Empty for this computer and its vault.
+    pub subject: String,
+    /// When it began. If no fact says that, when it was first seen.
+    pub since_ms: u64,
+    /// What is the matter, as a part of a sentence.
+    pub text: String,
+    /// What else to know, in whole sentences.
+    pub advice: String,
+    /// What to do.
+    pub remedy: Remedy,
+    /// What it does to the answer.
+    pub effect: Effect,
+    /// The cause of its notice.
+    pub cause: Cause,
+    /// For how long it must have been seen before that notice.
+    pub wait_ms: u64,
+    /// Grows with each new event, which is then told at once.
+    #[serde(skip)]
+    pub(super) event: u64,
+    /// What a notice says instead, because the other words name a file.
+    #[serde(skip)]
+    discreet: Option<String>,
+    #[serde(skip)]
+    pub(super) witness: Witness,
+}
+
+/// Where the facts behind a problem come from. Only a look that has heard that witness can end the problem.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Witness {
+    Computer,
+    Nodes,
+    #[default]
+    Vault,
+    /// The search for signs of a thief.
+    History,
+}
+
+impl Problem {
+    pub(super) fn new(kind: ProblemKind, text: String, witness: Witness, since_ms: u64) -> Self {
+        let policy = kind.policy();
+        Self {
+            kind,
+            subject: String::new(),
+            since_ms,
+            text,
+            advice: String::new(),
+            remedy: Remedy::ByHand,
+            effect: policy.effect,
+            cause: policy.cause,
+            wait_ms: policy.wait_ms,
+            event: 0,
+            discreet: None,
+            witness,
+        }
+    }
+
+    pub(super) fn about(&mut self, subject: impl Into<String>) -> &mut Self {
+        self.subject = subject.into();
+        self
+    }
+
+    pub(super) fn since(&mut self, ms: u64) -> &mut Self {
+        self.since_ms = ms;
+        self
+    }
+
+    pub(super) fn event(&mut self, event: u64) -> &mut Self {
+        self.event = event;
+        self
+    }
+
+    pub(super) fn advise(&mut self, advice: impl Into<String>) -> &mut Self {
+        self.advice = advice.into();
+        self
+    }
+
+    pub(super) fn offer(&mut self, remedy: Remedy) -> &mut Self {
+        self.remedy = remedy;
+        self
+    }
+
+    pub(super) fn discreetly(&mut self, sentences: impl Into<String>) -> &mut Self {
+        self.discreet = Some(sentences.into());
+        self
+    }
+
+    pub(super) fn by_absence(&mut self, are_some_away: bool) -> &mut Self {
+        if are_some_away {
+            self.wait_ms = ABSENCE_MS;
+        }
+        self
+    }
+
+    /// The advice, and the remedy as a command to type.
+    #[must_use]
+    pub fn guidance(&self) -> String {
+        let command = self.remedy.step().map(|step| format!("{}: '{}'.", step.label, step.line));
+        format!("{} {}", self.advice, command.unwrap_or_default()).trim().into()
+    }
+
+    /// All of it, for a terminal.
+    #[must_use]
+    pub fn line(&self) -> String {
+        format!("{}. {}", self.text, self.guidance()).trim_end().into()
+    }
+
+    /// All of it in whole sentences that name no file.
+    pub(super) fn notice(&self) -> String {
+        let mut text =
+            self.discreet.as_ref().map_or_else(|| self.line(), |it| format!("{it} 'potluck open' says more."));
+        if let Some(first) = text.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        text
+    }
+}
+
+/// What a member can do about a problem. The terminal shows it as a command, and the page as a button.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "their labels describe them")]
+pub enum Remedy {
+    /// No command can do it, as with plugging a disk in. The advice says what to do.
+    ByHand,
+    BackUp {
+        nightly: PathBuf,
+    },
+    RunProfile {
+        profile: PathBuf,
+    },
+    RunAgent,
+    StartAgent,
+    SetUp,
+    NewKey,
+    Leave,
+    Recover,
+    Retire {
+        device: String,
+    },
+    GiveSpace,
+    Undelete {
+        since_ms: u64,
+    },
+    ShutOutThief {
+        since_ms: u64,
+    },
+    PrintSheet,
+    CheckSheet,
+    ReviewGaps,
+    ReviewDeleted,
+    ReviewLoss {
+        before: String,
+    },
+    ReviewMount,
+    Check,
+    CheckData,
+}
+
+/// A remedy as a front end shows it.
+#[derive(Serialize)]
+struct RemedyStep {
+    action: &'static str,
+    label: &'static str,
+    /// The words after `potluck`.
+    command: Vec<String>,
+    /// The whole command, for a shell.
+    line: String,
+    /// Following the advice and running the command ends the problem. Other commands show what the member must decide.
+    ends: bool,
+}
+
+impl Remedy {
+    fn step(&self) -> Option<RemedyStep> {
+        let step = |action, label, words: &[&str]| {
+            let line = words.iter().fold(String::from("potluck"), |line, word| format!("{line} {}", quoted(word)));
+            RemedyStep { action, label, command: words.iter().map(|word| (*word).into()).collect(), line, ends: true }
+        };
+        let review = |action, label, words: &[&str]| RemedyStep { ends: false, ..step(action, label, words) };
+        Some(match self {
+            Self::ByHand => return None,
+            Self::BackUp { nightly } => step("back-up", "Run the backup", &["run", &nightly.to_string_lossy()]),
+            Self::RunProfile { profile } => {
+                step("run-profile", "Run that profile", &["run", &profile.to_string_lossy()])
+            }
+            Self::RunAgent => step("run-agent", "Try again", &["agent", "now"]),
+            Self::StartAgent => step("start-agent", "Start the agent", &["agent", "start"]),
+            Self::SetUp => step("set-up", "Set up the nightly backup", &["join"]),
+            Self::NewKey => step("new-key", "Give this computer its own key", &["join", "--new-key"]),
+            Self::Leave => step("leave", "Take this computer out", &["leave"]),
+            Self::Recover => step("recover", "Go on with the recovery", &["recover"]),
+            Self::Retire { device } => step("retire", "Retire that computer", &["device", "revoke", device]),
+            Self::GiveSpace => step("give-space", "Give more space", &["join", "--space", "SIZE"]),
+            Self::Undelete { since_ms } => {
+                step("undelete", "Undo it", &["undelete", "--since", &dates::exact(*since_ms)])
+            }
+            Self::ShutOutThief { since_ms } => {
+                step("shut-out", "Shut it out", &["vault", "recover", "--stolen", "--since", &dates::exact(*since_ms)])
+            }
+            Self::PrintSheet => step("print-sheet", "Print a new one", &["vault", "sheet"]),
+            Self::CheckSheet => step("check-sheet", "Check your paper", &["vault", "sheet", "--check"]),
+            Self::ReviewGaps => review("gaps", "See the files", &["gaps"]),
+            Self::ReviewDeleted => review("deleted", "See what can come back", &["undelete"]),
+            Self::ReviewLoss { before } => {
+                review("loss", "See what has gone", &["diff", human::short(before), "latest"])
+            }
+            Self::ReviewMount => review("mount", "See why", &["mount", "--status"]),
+            Self::Check => review("check", "See what is affected", &["check"]),
+            Self::CheckData => review("check-data", "See which files", &["check", "--read-data"]),
+        })
+    }
+}
+
+impl Serialize for Remedy {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.step().serialize(serializer)
+    }
+}
+
+/// One word for any shell. A name or a path is somebody's text, so it gives way to `NAME` if a shell could run it.
+fn quoted(word: &str) -> String {
+    let has_only = |signs: &str| word.chars().all(|sign| sign.is_alphanumeric() || signs.contains(sign));
+    if has_only("-_+.:/") {
+        word.into()
+    } else if has_only("-_+.:/ \\'()&,@~#") && !word.ends_with('\\') {
+        format!("\"{word}\"")
+    } else {
+        "NAME".into()
+    }
+}

@@ -1,0 +1,83 @@
+//! Turns facts into problems. Nothing here reads a file, asks a node or looks at a clock.
+
+mod backups;
+mod computers;
+mod reminders;
+mod stored;
+mod upkeep;
+
+use std::time::Duration;
+
+use super::facts::Status;
+use super::policy::{OVERDUE_MS, ProblemKind};
+use super::problem::{Problem, Remedy, Witness};
+use crate::human;
+
+type Rule = fn(&Status, &mut ProblemList<'_>);
+
+/// Each rule, with the witness whose facts it reads.
+const RULES: [(Witness, Rule); 13] = [
+    (Witness::Computer, backups::scheduled),
+    (Witness::Computer, backups::gaps),
+    (Witness::Computer, backups::other_writers),
+    (Witness::Computer, computers::succession),
+    (Witness::Computer, upkeep::chores),
+    (Witness::Computer, reminders::own),
+    (Witness::Nodes, stored::verdict),
+    (Witness::Vault, stored::state),
+    (Witness::Vault, stored::room),
+    (Witness::Vault, computers::all),
+    (Witness::Vault, computers::unsaved),
+    (Witness::Vault, reminders::club),
+    (Witness::History, stored::theft),
+];
+
+impl Status {
+    /// All that is wrong, the worst first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut list = ProblemList { facts: self, witness: Witness::Computer, problems: Vec::new() };
+        // A replaced computer has no backups and soon no key, and that is no fault.
+        if let Some(retired) = &self.local.lineage.retired {
+            list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
+                .since(retired.since_ms)
+                .advise("What you change here is not backed up.")
+                .offer(Remedy::Leave);
+            return list.problems;
+        }
+        for (witness, rule) in RULES {
+            list.witness = witness;
+            rule(self, &mut list);
+        }
+        list.problems.sort_by_key(|problem| problem.kind);
+        list.problems
+    }
+}
+
+struct ProblemList<'a> {
+    facts: &'a Status,
+    /// That of the rule which runs.
+    witness: Witness,
+    problems: Vec<Problem>,
+}
+
+impl ProblemList<'_> {
+    fn add(&mut self, kind: ProblemKind, text: impl Into<String>) -> &mut Problem {
+        let since_ms = self.facts.local.first_seen_ms.get(&kind).copied().unwrap_or(self.facts.now_ms);
+        let at = self.problems.len();
+        self.problems.push(Problem::new(kind, text.into(), self.witness, since_ms));
+        &mut self.problems[at]
+    }
+
+    fn has(&self, kinds: &[ProblemKind]) -> bool {
+        self.problems.iter().any(|problem| kinds.contains(&problem.kind))
+    }
+}
+
+/// The one rule for "overdue": the time since `last_ms` in words, if a backup should have followed. Some backups get
+/// `grace_ms` more.
+fn overdue(last_ms: u64, grace_ms: u64, now_ms: u64) -> Option<String> {
+    let age = now_ms.saturating_sub(last_ms);
+    (age > OVERDUE_MS + grace_ms).then(|| human::span(Duration::from_millis(age)))
+}

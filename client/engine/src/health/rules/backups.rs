@@ -1,0 +1,137 @@
+//! Whether this computer's files reach the vault.
+
+use super::{ProblemList, overdue};
+use crate::health::facts::{ScheduledBackup, Status};
+use crate::health::policy::{OVERDUE_MS, ProblemKind};
+use crate::health::problem::{Remedy, Witness};
+use crate::human;
+use crate::nightly::{Cause, HOUR_MS, Outcome};
+use crate::vault::gaps::Gaps;
+
+pub(super) fn run(job: &ScheduledBackup) -> Remedy {
+    match job.is_nightly {
+        true => Remedy::BackUp { nightly: job.profile.clone() },
+        false => Remedy::RunProfile { profile: job.profile.clone() },
+    }
+}
+
+pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
+    // The agent's runs may all have failed before one could leave a record.
+    let is_unrecorded = !facts.scheduled.iter().any(|job| job.is_nightly)
+        && facts
+            .local
+            .journal
+            .as_ref()
+            .and_then(|it| it.runs.last())
+            .is_some_and(|run| run.outcome != Outcome::Nothing);
+    let nightly =
+        ScheduledBackup { profile: facts.local.nightly_profile.clone(), is_nightly: true, ..Default::default() };
+    for job in facts.scheduled.iter().chain(is_unrecorded.then_some(&nightly)) {
+        if job.is_revoked {
+            list.add(ProblemKind::Failed, "the nightly backup cannot run, as its device is revoked")
+                .advise("If this computer is to back up no more, 'potluck join --no-folders' ends that backup.")
+                .offer(Remedy::SetUp);
+            continue;
+        }
+        runs(facts, job, list);
+        if job.lacks_agent {
+            list.add(ProblemKind::Timer, "the agent does not run, so no backup will start").offer(Remedy::StartAgent);
+        }
+        if let Some(timer) = &job.dead_timer {
+            list.add(ProblemKind::Timer, format!("{timer} does not run, so no backup will start"))
+                .about(timer)
+                .advise(format!("Start it with 'systemctl --user enable --now {timer}'."));
+        }
+    }
+    if facts.local.is_disk_full {
+        list.add(ProblemKind::Failed, "the disk of this machine is full or read-only").advise("Make room on it.");
+    }
+    if let Some(why) = &facts.local.settings_flaw {
+        list.add(ProblemKind::Settings, format!("the agent's settings cannot be read: {why}"))
+            .advise("Correct that file. Until then, no old backup is thinned out.")
+            .discreetly("The agent's settings cannot be read.");
+    }
+}
+
+/// Judges one profile by its record, which has every run, and by the agent's journal, which also has those that crashed.
+fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
+    let record = job.record.as_ref();
+    let journal = facts.local.journal.as_ref().filter(|_| job.is_nightly);
+    let runs = journal.map_or(&[][..], |it| &it.runs);
+    let name = human::path(&job.profile);
+
+    // A time from a fast clock proves nothing, and neither does a run that had nothing to back up.
+    let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
+    let good_runs = runs.iter().filter(|run| run.outcome.is_good() && run.outcome != Outcome::Nothing);
+    let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|it| it.succeeded_ms));
+    let begun_ms = record.map(|it| it.since_ms).into_iter().chain(journal.map(|it| it.since_ms));
+    let good_ms = succeeded_ms.filter(is_past).max().or(begun_ms.filter(is_past).max()).unwrap_or(facts.now_ms);
+    let bad_runs = || runs.iter().rev().take_while(|run| run.ended_ms >= good_ms && !run.outcome.is_good());
+
+    let failed_run = bad_runs().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
+    let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));
+    let recorded = record.and_then(|it| it.failure.as_ref());
+    let has_failed = job.flaw.is_some() || cause.is_some() || recorded.is_some_and(|it| !it.is_transient());
+    let text = (job.flaw.as_ref().map(|flaw| format!("a scheduled backup cannot start: {flaw}")))
+        .or(recorded.map(|it| format!("the backup of {} failed: {}", human::date(it.ended_ms), it.why)))
+        .or(cause.map(|cause| format!("the last backup did not succeed. {}", cause.trim_end_matches('.'))));
+
+    // Backups wait for a recovery, so their time counts from its end.
+    let due_ms = good_ms.max(facts.local.recovery.as_ref().and_then(|it| it.ended_ms).filter(is_past).unwrap_or(0));
+    let waits = job.awaits_recovery || (job.is_nightly && facts.local.is_recovering());
+    if let Some(age) = overdue(due_ms, 0, facts.now_ms).filter(|_| !waits) {
+        let why = match facts.local.hold {
+            _ if !job.is_nightly => "If that profile is to run no more, remove or rename its file.".into(),
+            Some(hold) => format!("Potluck waits for {}.", hold.text()),
+            None => cause.or(bad_runs().next().map(|run| run.outcome.text())).unwrap_or("None has begun.").into(),
+        };
+        let kind = if has_failed { ProblemKind::Failing } else { ProblemKind::Overdue };
+        list.add(kind, format!("no backup by {name} has succeeded for {age}"))
+            .about(&name)
+            .since(due_ms + OVERDUE_MS)
+            .discreetly(format!("No backup has succeeded for {age}. {why}"))
+            .advise(why)
+            .offer(run(job));
+    }
+    if let Some(text) = text {
+        list.add(if has_failed { ProblemKind::Failed } else { ProblemKind::Postponed }, text)
+            .about(name)
+            .advise(if has_failed { "Correct that first." } else { "" })
+            .discreetly(cause.unwrap_or("A scheduled backup has not succeeded."))
+            .offer(run(job));
+    }
+}
+
+/// The vault knows the gaps of all backups. The journal has those of the agent's last one, and when they grew.
+pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
+    let journal = facts.local.journal.as_ref();
+    let Some(gaps) = facts.computer.as_ref().map(|it| &it.gaps).or(journal.map(|it| &it.gaps)) else { return };
+    for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::LeftOut] {
+        let cause = kind.policy().cause;
+        let describe = |gaps: &Gaps| gaps.text(|gap| Cause::of_gap(gap) == cause);
+        let Some(text) = describe(gaps) else { continue };
+        let is_in_journal = journal.is_some_and(|it| describe(&it.gaps).is_some());
+        list.witness = if is_in_journal { Witness::Computer } else { Witness::Vault };
+        let advice = match facts.room() {
+            Some(room) if kind == ProblemKind::Full => {
+                let free = human::size(room);
+                format!("The next backup tries again, and about {free} are free now. {}", facts.ways_to_room())
+            }
+            _ => "You can mend each gap, or accept it.".into(),
+        };
+        list.add(kind, format!("this computer's last backup has a gap: {text}"))
+            .event(journal.and_then(|it| it.grown_ms.get(&cause).copied()).unwrap_or(0))
+            .advise(advice)
+            .offer(Remedy::ReviewGaps);
+    }
+}
+
+pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
+    if facts.is_staging_stuck {
+        list.add(ProblemKind::Staged, "changes made in a mount do not reach the cluster").offer(Remedy::ReviewMount);
+    }
+    if facts.is_gateway_down {
+        list.add(ProblemKind::Gateway, "this computer's gateway is down, so the programs that use it store nothing")
+            .advise("Repeat its 'potluck serve' with all its flags: that starts it, or says why not.");
+    }
+}

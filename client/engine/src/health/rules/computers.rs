@@ -1,0 +1,106 @@
+//! The member's computers: whether each still backs up, and what a change of computer has left undone.
+
+use super::backups::run;
+use super::upkeep::add_losses;
+use super::{ProblemList, overdue};
+use crate::computers::Consent;
+use crate::health::facts::{BY_HAND_MS, Status};
+use crate::health::policy::{OVERDUE_MS, ProblemKind};
+use crate::health::problem::Remedy;
+
+const LATE: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
+
+pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
+    let local = &facts.local;
+    if local.is_recovering() {
+        list.add(ProblemKind::Unsaved, "your files are still coming back")
+            .advise("Backups begin after that.")
+            .offer(Remedy::Recover);
+    }
+    if local.recovery.as_ref().is_some_and(|it| it.handover.is_some()) {
+        list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
+            .advise("Switch it on, and run 'potluck agent now' there.")
+            .offer(Remedy::Recover);
+    } else if local.recovery.as_ref().is_some_and(|it| it.provisional_ms.is_some()) {
+        list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
+            .advise("Its files follow once enough machines are on.")
+            .offer(Remedy::Recover);
+    }
+    if local.is_shutting_out {
+        list.add(ProblemKind::Recovery, "shutting the lost computer out is not finished")
+            .advise("If 'potluck agent log' says that it needs your words, run 'potluck device revoke NAME'.")
+            .offer(Remedy::RunAgent);
+    }
+    if let Some(twin) = local.lineage.twin(facts.now_ms) {
+        list.add(ProblemKind::Twin, format!("another computer, {:?}, backs up with this one's key", twin.host))
+            .about(&twin.host)
+            .since(twin.since_ms)
+            .advise("That happens when a home folder is copied, and it mixes the backups of both.")
+            .offer(Remedy::NewKey);
+    }
+}
+
+pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
+    for computer in facts.computers.iter().filter(|it| it.is_active()) {
+        let name = &computer.name;
+        if !computer.is_this {
+            add_losses(&computer.losses, Some(name), list);
+        }
+        let Some(last_ms) = computer.expected_since_ms() else { continue };
+        let Some(age) = overdue(last_ms, 0, facts.true_ms()) else { continue };
+        let text = match computer.backed_up_ms {
+            Some(_) => format!("the last nightly backup of {name:?} was {age} ago"),
+            None => format!("the vault has no backup by {name:?}, set up {age} ago"),
+        };
+        if !computer.is_this {
+            list.add(ProblemKind::Stopped, text)
+                .about(name)
+                .since(last_ms + OVERDUE_MS)
+                .event(last_ms)
+                .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
+                .offer(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
+        } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
+            && !list.has(&LATE)
+        {
+            // The runs seem to succeed, but the vault is the better witness.
+            list.add(ProblemKind::Stopped, text).since(last_ms + OVERDUE_MS).offer(run(job));
+        }
+    }
+    let active = || facts.computers.iter().filter(|it| it.is_active());
+    if active().any(|it| it.is_scheduled) && !active().any(|it| it.may_prune) {
+        list.add(ProblemKind::Unpruned, "none of your computers may delete by itself, so all old backups stay").advise(
+            "Where your key may delete, run 'potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune' \
+             now and then.",
+        );
+    } else if let Some(wishing) = active().find(|it| it.wish.thinning == Consent::Given && !it.may_prune)
+        && !active().any(|it| if it.is_this { it.may_prune && facts.is_thinned } else { it.thins() })
+    {
+        list.add(ProblemKind::Unpruned, format!("no computer thins out the backups of {:?}", wishing.name))
+            .about(&wishing.name)
+            .advise("Run 'potluck agent set --thin on' on a computer that may delete, such as your first one.");
+    }
+}
+
+/// This computer has no recent backup, and no other problem says why.
+pub(super) fn unsaved(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(computer) = &facts.computer else { return };
+    let job = facts.scheduled.first();
+    if (computer.restores_only && job.is_none()) || facts.local.is_recovering() || list.has(&LATE) {
+        return;
+    }
+    let text = match computer.backed_up_ms.map(|ms| overdue(ms, BY_HAND_MS - OVERDUE_MS, facts.now_ms)) {
+        None => "this computer has no backup yet".into(),
+        Some(Some(age)) if job.is_none() => format!("this computer's last backup was {age} ago"),
+        Some(_) => return,
+    };
+    let problem = list.add(ProblemKind::Unsaved, text);
+    match job {
+        Some(job) => problem
+            .advise("Its first backup has not finished. If that runs now, let it work.")
+            .discreetly("This computer's first backup has not finished.")
+            .offer(run(job)),
+        None => problem
+            .advise("If it only restores or mounts, say so with 'potluck gaps --restores-only on'.")
+            .offer(Remedy::SetUp),
+    };
+}

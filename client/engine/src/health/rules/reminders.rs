@@ -1,0 +1,78 @@
+//! What a member should see to now and then, and news from the club. None of it changes the answer.
+
+use super::{ProblemList, overdue};
+use crate::health::facts::{Newcomer, Status};
+use crate::health::policy::ProblemKind;
+use crate::health::problem::Remedy;
+use crate::human;
+use crate::nightly::DAY_MS;
+
+/// The time between two tests of the paper.
+const YEAR_MS: u64 = 365 * DAY_MS;
+
+/// For so long a machine's arrival is news.
+const NEWS_MS: u64 = 7 * DAY_MS;
+
+pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
+    let local = &facts.local;
+    if let Some(checked_ms) = local.words_checked_ms.filter(|ms| facts.true_ms().saturating_sub(*ms) >= YEAR_MS) {
+        list.add(ProblemKind::Words, "you have not checked your recovery sheet for a year")
+            .since(checked_ms + YEAR_MS)
+            .advise(
+                "Without its 24 words, nobody can get your files back once this computer is gone. If it is lost, \
+                 'potluck vault sheet --help' says what to do.",
+            )
+            .offer(Remedy::CheckSheet);
+    }
+    for (folder, copy) in local.copies.all.iter().filter(|(_, copy)| copy.is_old(facts.true_ms())) {
+        let advice = match copy.failure {
+            Some(_) => "The last try failed: 'potluck status' says why.",
+            None => "Plug its disk in for a while.",
+        };
+        list.add(ProblemKind::Copy, "a copy of your backups has not been updated for a month")
+            .about(human::path(folder))
+            .advise(advice);
+    }
+    let mut versions = Vec::from_iter(local.members_versions.iter().filter_map(|text| version(text)));
+    versions.sort_unstable();
+    // One member alone may be lying.
+    if let [.., newer @ [major, minor, patch], _] = versions[..]
+        && version(&local.version).is_some_and(|own| own < newer)
+    {
+        let text = format!("machines of your club run Potluck {major}.{minor}.{patch}, and this one {}", local.version);
+        list.add(ProblemKind::Version, text)
+            .event(newer.iter().fold(0, |rank, number| rank << 16 | u64::from(*number)))
+            .advise("Upgrade it when you can.");
+    }
+}
+
+fn version(text: &str) -> Option<[u16; 3]> {
+    let numbers = text.trim_start_matches("potluck ").split('.').map(|number| number.parse().ok());
+    numbers.collect::<Option<Vec<u16>>>()?.try_into().ok()
+}
+
+pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
+    if let Some(doubt) = &facts.sheet_doubt {
+        let (text, _) = doubt.split_once(". ").unwrap_or((doubt, ""));
+        list.add(ProblemKind::Sheet, text)
+            .advise("If none of them is up, you must know another's address.")
+            .offer(Remedy::PrintSheet);
+    }
+    for member in facts.club.iter().filter(|member| !member.own && member.tells_club) {
+        // The member's own agent gets a day to tell it first.
+        if let Some(last_ms) = member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.true_ms()).is_some()) {
+            let name = human::name(member.name.as_bytes());
+            list.add(ProblemKind::Friend, format!("no backup has been made for more than three days by: {name}"))
+                .about(name)
+                .event(last_ms)
+                .advise("They have asked that you are told.");
+        }
+    }
+    let joined = Vec::from_iter(facts.newcomers.iter().filter(|it| it.seen_ms + NEWS_MS > facts.now_ms));
+    if let Some(newest) = joined.first() {
+        list.add(ProblemKind::Joined, format!("new in your cluster: {}", Newcomer::names(&joined)))
+            .since(newest.seen_ms)
+            .event(newest.seen_ms)
+            .advise(Newcomer::advice(&joined));
+    }
+}

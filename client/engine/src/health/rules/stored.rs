@@ -1,0 +1,121 @@
+//! What the nodes and the vault say of the stored data.
+
+use potluck_proto::verdict::Answer;
+
+use super::ProblemList;
+use crate::health::facts::{StateFault, Status};
+use crate::health::policy::ProblemKind;
+use crate::health::problem::Remedy;
+use crate::human;
+
+/// Room is short if it is less than one in so many bytes of the last backup.
+const SHORT_ROOM: u64 = 20;
+
+pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(reports) = &facts.reports else { return };
+    if let Some(quorum) = &reports.missing_quorum {
+        let away = Vec::from_iter(quorum.away.iter().map(|node| reports.label(*node))).join(", ");
+        let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.needed, quorum.up);
+        list.add(ProblemKind::Quorum, text).advise(format!("Ask their owners to switch these on: {away}."));
+    }
+    let stored = facts.answer_on_stored();
+    let kind = match stored.answer {
+        Answer::Yes => return,
+        Answer::No => ProblemKind::No,
+        Answer::Careful => ProblemKind::Careful,
+        Answer::Unknown => ProblemKind::Unknown,
+    };
+    list.add(kind, stored.text.trim_end_matches('.'))
+        .advise(stored.advice.unwrap_or_default())
+        .by_absence(reports.overview.stripes.silent > 0);
+}
+
+pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
+    const EMPTIED: &str = "everything in this vault has been deleted";
+    for fault in &facts.faults {
+        match fault {
+            StateFault::StateLost => {
+                list.add(ProblemKind::Lost, "this vault's newest state is lost").offer(Remedy::Check)
+            }
+            StateFault::CommitsLost => list
+                .add(ProblemKind::Lost, "some backups are lost")
+                .advise("'potluck prune --accept-loss snapshots' gives them up.")
+                .offer(Remedy::Check),
+            StateFault::CommitsUnread => list
+                .add(ProblemKind::Unread, "some changes of this vault cannot be read now")
+                .by_absence(facts.may_miss_a_node())
+                .offer(Remedy::Check),
+            StateFault::Emptied if facts.forgotten == Some(0) => {
+                list.add(ProblemKind::Emptied, EMPTIED).advise("'potluck backup FOLDER' fills it again.")
+            }
+            StateFault::Emptied => list
+                .add(ProblemKind::Emptied, EMPTIED)
+                .advise("If that was not meant, act now.")
+                .offer(Remedy::ReviewDeleted),
+            StateFault::Ended { kept_until_ms } => {
+                let until = human::date(*kept_until_ms);
+                let text =
+                    format!("the cluster's operator has ended this vault, and nodes begin to delete it after {until}");
+                list.add(ProblemKind::Ended, text).advise(
+                    "Get your files out with 'potluck restore --target FOLDER', or ask the operator to undo this.",
+                )
+            }
+        };
+    }
+    if let Some(fault) = &facts.catalog_fault {
+        list.add(ProblemKind::Catalog, fault.to_string())
+            .advise(fault.advice())
+            .discreetly("This computer's catalog cannot be used, so backups are slow and may store files twice.");
+    }
+}
+
+pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(room) = facts.room() else { return };
+    let days = facts.account().and_then(|account| account.days_left);
+    let size = facts.last_backup().map_or(0, |last| last.snapshot.size());
+    let text = match days {
+        _ if facts.room_by_quota() == Some(0) => "the share or quota is used up".into(),
+        _ if room == 0 => "too few machines have room".into(),
+        Some(days) => format!("at the present growth, backups stop in about {}", human::count(days, "day")),
+        None if room <= size / SHORT_ROOM => format!("only about {} are left", human::size(room)),
+        None => return,
+    };
+    let advice = facts.ways_to_room();
+    let are_some_away = facts.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent > 0);
+    list.add(ProblemKind::Room, text)
+        .advise(advice)
+        .by_absence(are_some_away && days.is_none())
+        .offer(facts.more_room());
+}
+
+pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(guard) = &facts.guard else { return };
+    if let Some(since_ms) = guard.misled_since_ms {
+        list.add(ProblemKind::Theft, "a device has told the nodes to delete data that this vault still needs")
+            .since(since_ms)
+            .advise("It may be stolen or infected.")
+            .offer(Remedy::ShutOutThief { since_ms });
+    }
+    for large in &guard.large_deletions {
+        list.add(ProblemKind::Deleted, large.extent())
+            .since(large.since_ms)
+            .event(large.since_ms)
+            .advise("If that was not meant, it can still come back.")
+            .offer(Remedy::Undelete { since_ms: large.since_ms });
+    }
+}
+
+impl Status {
+    /// Giving more space helps only where a share is the limit.
+    pub(super) fn more_room(&self) -> Remedy {
+        let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
+        if has_share && self.room() == self.room_by_quota() { Remedy::GiveSpace } else { Remedy::ByHand }
+    }
+
+    /// What to do about short room. Room can return by itself, even between a backup and its notice.
+    pub(super) fn ways_to_room(&self) -> String {
+        let until_ms = self.guard.as_ref().and_then(|guard| guard.waiting_until_ms);
+        let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
+        format!("You can keep less, ask for a larger quota, or give more.{}", returning.unwrap_or_default())
+    }
+}

@@ -1,0 +1,89 @@
+//! What the steps after a backup have found, and those that cannot run.
+
+use std::time::Duration;
+
+use super::ProblemList;
+use crate::computers::LargeLoss;
+use crate::health::facts::Status;
+use crate::health::policy::ProblemKind;
+use crate::health::problem::Remedy;
+use crate::human;
+use crate::nightly::DAY_MS;
+use crate::tasks::housekeeping::WARNING_DAYS;
+
+/// For so many days a large loss is shown. Its one reminder comes after the shorter time.
+const LOSS_DAYS: u64 = 30;
+const LOSS_REMINDER_MS: u64 = 7 * DAY_MS;
+
+const SEE_LOG: &str = "'potluck agent log' says why. Correct that first.";
+
+pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
+    let chores = &facts.chores;
+    if chores.damaged.is_some() {
+        list.add(ProblemKind::Damaged, "some data came back damaged")
+            .advise("No old backup is thinned out until that sample is sound.")
+            .offer(Remedy::CheckData);
+    }
+    if chores.true_ms.is_some() {
+        list.add(ProblemKind::Clock, "this computer's clock differs from the other machines' by more than a day")
+            .advise("Set the clock. Until then, no old backup is thinned out.")
+            .offer(Remedy::RunAgent);
+    }
+    for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck) {
+        list.add(ProblemKind::Upkeep, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
+            .about(stuck.step.name())
+            .since(stuck.since_ms)
+            .event(stuck.since_ms)
+            .advise(format!("{} {SEE_LOG}", stuck.why))
+            .offer(Remedy::RunAgent);
+    }
+    if chores.is_stuck() {
+        list.add(ProblemKind::Upkeep, "thinning or checking has failed for two weeks")
+            .advise(SEE_LOG)
+            .offer(Remedy::RunAgent);
+    }
+    if let Some(ms) = chores.stalled_ms(facts.true_ms()) {
+        let time = human::span(Duration::from_millis(ms));
+        list.add(ProblemKind::Stalled, format!("checking or pruning the backups has made no progress for {time}"))
+            .advise(SEE_LOG)
+            .offer(Remedy::RunAgent);
+    }
+    add_losses(&chores.shrunk, None, list);
+    if let Some(since_ms) = chores.crowded_ms {
+        list.add(ProblemKind::Thinning, "room is short, so deleted files will be kept for less than 90 days")
+            .since(since_ms)
+            .event(since_ms)
+            .advise(format!(
+                "The oldest go {WARNING_DAYS} days after the first such notice. Put back what you still need. {}",
+                facts.ways_to_room()
+            ))
+            .offer(facts.more_room());
+    }
+    for adoption in chores.adoptions() {
+        let date = human::date(adoption.begins_ms(facts.now_ms));
+        list.add(
+            ProblemKind::Adopted,
+            format!("the old backups of {:?} will be thinned out from {date}", adoption.name),
+        )
+        .about(&adoption.name)
+        .since(adoption.found_ms)
+        .event(adoption.found_ms)
+        .advise("To keep them all, run 'potluck agent set --thin off' there or here. 'potluck tag' keeps single ones.");
+    }
+}
+
+/// The recent large losses of this computer, or of the `other` one.
+pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut ProblemList<'_>) {
+    let now_ms = list.facts.true_ms();
+    let Some((found_ms, sentences)) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else { return };
+    let (text, advice) = sentences.split_once(". ").unwrap_or((&sentences, ""));
+    // "latest" names a backup of this computer.
+    let before = losses.iter().find(|it| it.found_ms == found_ms && other.is_none()).and_then(|it| it.before.clone());
+    let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
+    list.add(ProblemKind::Shrunk, other.map_or(text.into(), |name| format!("on {name:?}, {text}")))
+        .about(other.unwrap_or_default())
+        .since(found_ms)
+        .event(if (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms) { reminder_ms } else { found_ms })
+        .advise(advice)
+        .offer(before.map_or(Remedy::ByHand, |before| Remedy::ReviewLoss { before }));
+}

@@ -1,0 +1,256 @@
+//! Walks every kind of problem from its facts to the answer, the page's JSON, a notice, the ping and the metrics.
+
+mod year;
+
+use potluck_proto::id::ClusterId;
+use potluck_proto::member::MemberTable;
+use potluck_proto::notice::Channel;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
+use serde_json::{Value, json};
+
+use super::facts::{Member, Newcomer, StateFault};
+use super::{ProblemKind as Kind, *};
+use crate::computers::ComputerRecord;
+use crate::nightly::{DAY_MS, HOUR_MS, Journal, Record, StepKind, StuckStep};
+use crate::session::{CatalogFault, Quota, RecoveryStanding};
+use crate::tasks::deletions::LargeDeletion;
+
+const NOW: u64 = 20_000 * DAY_MS;
+const LAST_WEEK: u64 = NOW - 5 * DAY_MS;
+
+fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+fn record(succeeded_ms: u64, why: Option<&str>) -> Record {
+    let failure = why.map(|why| read(json!({ "ended_ms": NOW, "why": why })));
+    Record { profile: "/secret.toml".into(), since_ms: 1, succeeded_ms: Some(succeeded_ms), failure }
+}
+
+/// Every witness is heard, and nothing is wrong.
+fn healthy() -> Status {
+    let table = MemberTable::new(ClusterId([1; 32]));
+    let mut reports = Reports::new(&table, &table.ring(), Vec::new(), Scheme::new(1, 1).unwrap(), None);
+    reports.overview.verdict = Verdict { answer: Answer::Yes, ..Verdict::pending("the nodes say so") };
+    reports.room.bytes = 1 << 40;
+    let own = ComputerRecord {
+        is_this: true,
+        is_scheduled: true,
+        may_prune: true,
+        backed_up_ms: Some(NOW),
+        ..Default::default()
+    };
+    let job = ScheduledBackup {
+        profile: "/secret.toml".into(),
+        is_nightly: true,
+        record: Some(record(NOW, None)),
+        ..Default::default()
+    };
+    Status {
+        reports: Some(reports),
+        backups: Some(Backups::default()),
+        computer: Some(Computer { backed_up_ms: Some(NOW), ..Computer::default() }),
+        guard: Some(Guarded { searched: true, ..Guarded::default() }),
+        computers: vec![ComputerRecord { is_this: false, ..own.clone() }, own],
+        scheduled: vec![job],
+        ..Status::at_home(
+            LocalFacts { journal: Some(Journal::default()), version: "0.5.0".into(), ..Default::default() },
+            NOW,
+        )
+    }
+}
+
+fn troubled(kind: Kind) -> Status {
+    let mut facts = healthy();
+    let reports = facts.reports.as_mut().unwrap();
+    let computer = facts.computer.as_mut().unwrap();
+    let guard = facts.guard.as_mut().unwrap();
+    let job = &mut facts.scheduled[0];
+    let local = &mut facts.local;
+    let gap = |kind| {
+        read(json!([{ "kind": kind, "path": "/secret", "count": 1, "bytes": 0, "stand_ins": 0, "accepted": false }]))
+    };
+    match kind {
+        Kind::No => reports.overview.verdict.answer = Answer::No,
+        Kind::Lost => facts.faults.push(StateFault::CommitsLost),
+        Kind::Careful => reports.overview.verdict.answer = Answer::Careful,
+        Kind::Unknown => reports.overview.verdict.answer = Answer::Unknown,
+        Kind::Unread => facts.faults.push(StateFault::CommitsUnread),
+        Kind::Ended => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
+        Kind::Theft => guard.misled_since_ms = Some(NOW),
+        Kind::Emptied => facts.faults.push(StateFault::Emptied),
+        Kind::Damaged => facts.chores.damaged = Some(1),
+        Kind::Replaced => local.lineage.retired = read(json!({ "successor": "new", "since_ms": NOW })),
+        Kind::Failing => job.record = Some(record(LAST_WEEK, Some("cannot read /secret"))),
+        Kind::Overdue => job.record = Some(record(LAST_WEEK, None)),
+        Kind::Stopped => facts.computers[0].backed_up_ms = Some(LAST_WEEK),
+        Kind::Failed => job.flaw = Some("/secret.toml has a slip".into()),
+        Kind::Postponed => job.record = Some(record(NOW, Some("too few machines answered"))),
+        Kind::Settings => local.settings_flaw = Some("/secret/agent.toml has a slip".into()),
+        Kind::Disk => computer.gaps = gap("disk"),
+        Kind::Full => computer.gaps = gap("room"),
+        Kind::LeftOut => computer.gaps = gap("link"),
+        Kind::Twin => local.lineage.twin = read(json!({ "host": "old", "since_ms": NOW, "last_ms": NOW })),
+        Kind::Recovery => local.is_shutting_out = true,
+        Kind::Staged => facts.is_staging_stuck = true,
+        Kind::Gateway => facts.is_gateway_down = true,
+        Kind::Timer => job.lacks_agent = true,
+        Kind::Unsaved => local.recovery = Some(RecoveryStanding::default()),
+        Kind::Quorum => reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: Vec::new() }),
+        Kind::Clock => facts.chores.true_ms = Some(LAST_WEEK),
+        Kind::Upkeep => local.journal.as_mut().unwrap().stuck.push(StuckStep {
+            step: StepKind::Prune,
+            why: "It has failed.".into(),
+            since_ms: NOW,
+        }),
+        Kind::Stalled => facts.chores.begin(LAST_WEEK),
+        Kind::Deleted => guard.large_deletions.push(LargeDeletion::default()),
+        Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
+        Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
+        Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
+        Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),
+        Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
+        Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
+        Kind::Sheet => facts.sheet_doubt = Some("the sheet is old".into()),
+        Kind::Friend => {
+            facts.club.push(Member { tells_club: true, last_backup_ms: Some(LAST_WEEK), ..Member::default() })
+        }
+        Kind::Joined => facts.newcomers.push(Newcomer { seen_ms: NOW, ..Newcomer::default() }),
+        Kind::Words => local.words_checked_ms = Some(1),
+        Kind::Copy => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
+        Kind::Version => local.members_versions = vec!["potluck 9.0.0".into(); 2],
+    }
+    facts
+}
+
+fn look(told: &mut Told, facts: &Status, hours: u64) -> Vec<Letter> {
+    told.judge(Findings::of(facts), &[Channel::Mail], "desk", NOW + hours * HOUR_MS);
+    std::mem::take(&mut told.outbox)
+}
+
+fn causes(letters: Vec<Letter>) -> Vec<String> {
+    letters.into_iter().map(|letter| letter.notice.cause).collect()
+}
+
+fn metrics(told: &Told) -> String {
+    let mut gauges = Gauges::new("", label("vault", "v"));
+    told.add_metrics(&mut gauges);
+    gauges.into_text()
+}
+
+#[test]
+fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again() {
+    assert_eq!(healthy().problems(), []);
+    for kind in Kind::ALL.iter().copied() {
+        println!("{kind:?}");
+        let policy = kind.policy();
+        let facts = troubled(kind);
+        let shown = json!(facts);
+        let answer = if policy.effect == Effect::None { json!("yes") } else { json!(policy.effect) };
+        assert_eq!(shown["answer"]["answer"], answer);
+        assert_eq!(shown["problems"][0]["kind"], policy.name);
+        assert_eq!(shown["concerns"][0]["kind"], json!(policy.concern));
+
+        // A failure is told at once, and its being overdue with it.
+        let wait = if kind == Kind::Failing { 0 } else { policy.wait_ms / HOUR_MS };
+        let mut told = Told::default();
+        assert!((0..wait).all(|hours| look(&mut told, &facts, hours).is_empty()));
+        let [letter] = &look(&mut told, &facts, wait)[..] else { panic!("not one notice") };
+        assert_eq!(letter.notice.cause, policy.cause.words().0);
+        assert_eq!(letter.urgency, Some(policy.urgency));
+        assert!(!letter.notice.text.contains("secret"), "{letter:?}");
+        assert_eq!(told.fails_ping(), policy.fails_ping);
+        assert!(metrics(&told).contains(&format!("kind=\"{}\"}} 1", policy.name)));
+        assert!(metrics(&told).contains(&format!("cause=\"{}\"}} 1", letter.notice.cause)));
+
+        let reminder = wait + policy.reminder_ms / HOUR_MS;
+        assert!(look(&mut told, &facts, reminder - 1).is_empty());
+        assert_eq!(look(&mut told, &facts, reminder).len(), 1);
+        assert_eq!(
+            causes(look(&mut told, &healthy(), reminder)),
+            Vec::from_iter((!policy.is_lesser()).then_some("well"))
+        );
+        assert!(!told.fails_ping() && !metrics(&told).contains("} 1"));
+    }
+}
+
+#[test]
+fn the_manual_has_the_table() {
+    let rows = Vec::from_iter(include_str!("../../../manual/problems.md").lines().filter(|it| it.starts_with("| `")));
+    assert_eq!(rows.len(), 2 * Kind::ALL.len());
+    for (at, kind) in Kind::ALL.iter().enumerate() {
+        let Policy { name, effect, wait_ms, reminder_ms, urgency, fails_ping, cause, concern } = kind.policy();
+        let row = format!(
+            "| `{name}` | {effect:?} | {} | {} | {urgency:?} | {} | {} | {} |",
+            wait_ms / HOUR_MS,
+            reminder_ms / DAY_MS,
+            if fails_ping { "fails" } else { "-" },
+            cause.words().0,
+            concern.unwrap_or("-")
+        );
+        assert!(rows[at].starts_with(&format!("| `{name}` |")), "{name}");
+        assert_eq!(rows[Kind::ALL.len() + at], row.to_lowercase());
+    }
+}
+
+#[test]
+fn a_problem_improves_no_answer() {
+    for (kind, answer) in [(Kind::No, Answer::No), (Kind::Unknown, Answer::Unknown)] {
+        let mut facts = Status { is_gateway_down: true, ..troubled(kind) };
+        assert_eq!(facts.answer().answer, answer);
+        facts.faults.push(StateFault::StateLost);
+        assert_eq!(facts.answer().answer, Answer::No);
+    }
+}
+
+#[test]
+fn a_second_problem_of_one_cause_is_told_too() {
+    let mut told = Told::default();
+    let mut facts = troubled(Kind::Upkeep);
+    look(&mut told, &facts, 0);
+    facts.chores.damaged = Some(1);
+    assert!(look(&mut told, &facts, 1)[0].notice.text.contains("damaged"));
+}
+
+#[test]
+fn what_a_released_agent_has_told_is_neither_repeated_nor_ended_unasked() {
+    let open = json!({ "no": { "text": "No.", "seen_ms": NOW, "lasted_ms": 0, "is_ripe": true } });
+    let mut told: Told = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
+    let unasked = Status::at_home(LocalFacts::default(), NOW);
+    for facts in [&unasked, &troubled(Kind::No), &unasked] {
+        assert!(look(&mut told, facts, 1).is_empty());
+    }
+    assert_eq!(causes(look(&mut told, &healthy(), 2)), ["well"]);
+}
+
+#[test]
+fn a_backup_is_overdue_after_two_days_and_is_named_once() {
+    let kinds = |now_ms| {
+        let mut facts = Status { now_ms, ..healthy() };
+        facts.computers.retain(|computer| computer.is_this);
+        Vec::from_iter(facts.problems().iter().map(|problem| problem.kind))
+    };
+    assert_eq!(kinds(NOW + 2 * DAY_MS), []);
+    assert_eq!(kinds(NOW + 2 * DAY_MS + 1), [Kind::Overdue]);
+}
+
+#[test]
+fn a_newer_version_is_told_once_two_members_run_it() {
+    let text = |members: &[&str]| {
+        let mut facts = healthy();
+        facts.local.members_versions = members.iter().map(|it| format!("potluck {it}")).collect();
+        facts.problems().pop().map(|problem| problem.text)
+    };
+    assert_eq!(text(&["0.5.0", "9.0.0", "0.3.0"]), None);
+    assert_eq!(text(&["0.6.0 from evil.example"; 2]), None);
+    assert!(text(&["0.4.0", "9.0.0", "0.10.0"]).unwrap().contains("0.10.0"));
+}
+
+#[test]
+fn a_name_stays_text_in_a_command() {
+    let line = |name: &str| json!(Remedy::Retire { device: name.into() })["line"].clone();
+    assert_eq!(line("Ann's laptop"), "potluck device revoke \"Ann's laptop\"");
+    assert_eq!(line("$(reboot)"), "potluck device revoke NAME");
+}
