@@ -349,8 +349,12 @@ impl Entry {
             }
             TAG_CHUNKS => {
                 let count = decoder.count("chunks", DIRECT_LIMIT)?;
-                let chunks: Result<Vec<_>, _> = (0..count).map(|_| ChunkRef::decode(&mut decoder, container)).collect();
-                self.content = Content::Chunks(chunks?);
+                // Collecting would make room for four, and most files have one.
+                let mut chunks = Vec::with_capacity(count);
+                for _ in 0..count {
+                    chunks.push(ChunkRef::decode(&mut decoder, container)?);
+                }
+                self.content = Content::Chunks(chunks);
                 count == 0
             }
             TAG_LIST => {

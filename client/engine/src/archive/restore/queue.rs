@@ -15,8 +15,8 @@ use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Content, Entry};
 use crate::vault::pointer::Pointer;
 
-/// Most bytes of memory for the files that are ordered together: about 50,000 of them.
-const QUEUE_MEMORY: usize = 40 << 20;
+/// Most bytes of memory for the files that are ordered together: about 30,000 of them.
+const QUEUE_MEMORY: usize = 24 << 20;
 
 /// What a queued file takes beside its names and attributes, in bytes.
 const JOB_OVERHEAD: usize = 700;

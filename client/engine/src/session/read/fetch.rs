@@ -351,9 +351,22 @@ impl Fetcher {
         wanted: Vec<(ChunkId, Pointer)>,
         lead: u64,
     ) -> Result<Vec<Bytes>, SessionError> {
+        self.chunks_in_turn(stripe, range, wanted, lead, async {}).await
+    }
+
+    /// The same, but the fetched bytes are opened only once `turn` has resolved.
+    pub(super) async fn chunks_in_turn(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        wanted: Vec<(ChunkId, Pointer)>,
+        lead: u64,
+        turn: impl Future<Output = ()>,
+    ) -> Result<Vec<Bytes>, SessionError> {
         let start = range.start;
         let wanted: Arc<[_]> = wanted.into();
         let stored = self.read(stripe, range.clone(), Proof::Later, lead).await?;
+        turn.await;
         // Opening verifies every byte, through the cipher's tag and the chunk's id.
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);

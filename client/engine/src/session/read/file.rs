@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::blocks::BLOCK_LEN;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::fetch::cut;
@@ -25,6 +26,13 @@ use crate::vault::seal;
 
 /// Most bytes that are read and opened at once. The read schedule joins the reads of a stripe.
 pub(super) const GROUP_LIMIT: u64 = 4 << 20;
+
+/// So many reads are opened ahead of the caller. Later ones wait in the buffers that they came in: those stay in a pool
+/// anyway, so opening all at once would take the window's memory twice.
+const OPENED_AHEAD: usize = 3;
+
+/// A read of fewer bytes is opened at once, as it may keep a much larger buffer alive.
+const SMALL_GROUP: u64 = 512 << 10;
 
 /// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
 /// the rest should not wait.
@@ -141,6 +149,8 @@ pub struct FileStream {
     /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     reach: u64,
     ahead: VecDeque<Ahead>,
+    /// How many items have left `ahead`.
+    arrived: watch::Sender<usize>,
     /// Bytes of memory that `ahead` and `ready` take.
     window: usize,
     window_limit: usize,
@@ -159,6 +169,7 @@ impl FileStream {
             ended: false,
             reach: 0,
             ahead: VecDeque::new(),
+            arrived: watch::Sender::new(0),
             window: 0,
             window_limit: WINDOW as usize,
             ready: VecDeque::new(),
@@ -230,6 +241,7 @@ impl FileStream {
             }
         }
         self.ahead.pop_front();
+        self.arrived.send_modify(|count| *count += 1);
         Ok(true)
     }
 
@@ -320,9 +332,15 @@ impl FileStream {
     fn begin(&self, group: Group) -> Task {
         let shared = self.reader.shared.clone();
         let lead = self.window as u64;
+        let mut arrived = self.arrived.subscribe();
+        let number = *arrived.borrow() + self.ahead.len();
+        let is_small = group.end - group.start < SMALL_GROUP;
+        // The stream aborts the task when it is dropped.
+        let turn = async move { drop(arrived.wait_for(|count| is_small || number < count + OPENED_AHEAD).await) };
         let task = tokio::spawn(async move {
             let wanted = group.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
-            let opened = shared.fetcher.chunks(group.stripe, group.start..group.end, wanted, lead).await?;
+            let opened =
+                shared.fetcher.chunks_in_turn(group.stripe, group.start..group.end, wanted, lead, turn).await?;
             let parts = opened.iter().zip(&group.chunks);
             parts.map(|(plain, (_, _, from, to))| cut(plain, *from, *to)).collect()
         });

@@ -17,7 +17,7 @@ use crate::session::Session;
 
 /// The time between two saves, and the most notes that wait for one.
 const INTERVAL: Duration = Duration::from_secs(60);
-const UNSAVED: usize = 200_000;
+const UNSAVED: usize = 50_000;
 
 /// A job that has saved nothing for so many milliseconds starts over.
 const EXPIRY_MS: u64 = 14 * 86_400_000;
