@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
-use potluck_engine::nightly::{AgentFile, Settings};
+use potluck_engine::nightly::{self, AgentFile, Settings};
 use potluck_proto::shares::Account;
 use serde_json::json;
 
@@ -37,6 +37,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
         status = at_home(context, &context.folder()?).await;
+        status.local.has_asked = true;
         ask(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
@@ -101,8 +102,8 @@ pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>
     let vault = context.folder()?;
     let mut status = at_home(context, &vault).await;
     status.patience = patience;
-    let open =
-        async { Ok(Session::open(&context.environment, potluck_engine::nightly::unattended(&vault)?, None).await?) };
+    status.local.has_asked = !nightly::lacks_key(&vault);
+    let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
     ask(context, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
     Ok(status)
 }

@@ -39,9 +39,7 @@ impl LargeLoss {
             human::date(first.before_ms),
         );
         if let Some(id) = first.before.as_deref().map(human::short) {
-            text += &format!(
-                " 'potluck diff {id} latest' lists them, and 'potluck restore {id} --target FOLDER' gets them."
-            );
+            text += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself hold scrambled files.
         if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {

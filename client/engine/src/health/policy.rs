@@ -96,7 +96,7 @@ table! {
     Replaced    "replaced"    Careful  0     365       Normal   false  Replaced  Some("unsaved");
     Failing     "failing"     Careful  1     7         High     true   Failed    Some("overdue");
     Overdue     "overdue"     Careful  1     7         High     false  Overdue   Some("overdue");
-    Stopped     "stopped"     Careful  24    7         High     false  Overdue   Some("overdue");
+    Stopped     "stopped"     Careful  24    30        Normal   false  Overdue   Some("overdue");
     Failed      "failed"      Careful  0     7         High     true   Failed    Some("failed");
     Postponed   "postponed"   Careful  48    7         High     false  Overdue   Some("failed");
     Settings    "settings"    Careful  0     7         High     false  Upkeep    Some("failed");
@@ -104,7 +104,7 @@ table! {
     Full        "full"        Careful  0     7         High     true   Room      Some("gap");
     LeftOut     "left-out"    Careful  0     30        High     false  LeftOut   Some("gap");
     Twin        "twin"        Careful  0     7         High     false  Careful   Some("twin");
-    Recovery    "recovery"    Careful  96    7         Normal   false  Careful   Some("recovery");
+    Recovery    "recovery"    Careful  6     7         High     false  Careful   Some("recovery");
     Staged      "staged"      Careful  6     7         High     false  Careful   Some("staged");
     Gateway     "gateway"     Careful  6     7         High     false  Careful   Some("gateway");
     Timer       "timer"       Careful  6     7         High     false  Careful   Some("timer");
@@ -118,7 +118,7 @@ table! {
     Room        "room"        None     0     7         High     false  Room      None;
     Thinning    "thinning"    None     0     7         High     false  Thinning  None;
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;
-    Unpruned    "unpruned"    None     96    365       Normal   false  Upkeep    None;
+    Unpruned    "unpruned"    None     96    365       Normal   false  Unpruned  None;
     Catalog     "catalog"     None     6     30        Normal   false  Upkeep    None;
     Sheet       "sheet"       None     0     30        Normal   false  Sheet     None;
     Friend      "friend"      None     0     7         Normal   false  Friend    None;
@@ -128,10 +128,11 @@ table! {
     Version     "version"     None     0     365       Normal   false  Version   None;
 }
 
-impl Policy {
+impl ProblemKind {
     /// A lesser problem may come and go, and is told no more often than its reminder. It does not hold back "all is
     /// well again".
     pub(super) fn is_lesser(self) -> bool {
-        self.effect == Effect::None || matches!(self.cause, Cause::Room | Cause::LeftOut | Cause::Replaced)
+        self.policy().effect == Effect::None
+            || matches!(self, Self::Full | Self::LeftOut | Self::Stopped | Self::Replaced)
     }
 }

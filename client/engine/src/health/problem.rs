@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::policy::{ABSENCE_MS, Effect, ProblemKind};
 use crate::nightly::Cause;
@@ -23,7 +23,13 @@ pub struct Problem {
     /// What else to know, in whole sentences.
     pub advice: String,
     /// What to do.
+    #[serde(skip)]
     pub remedy: Remedy,
+    #[serde(rename = "remedy")]
+    step: Option<RemedyStep>,
+    /// The vault that commands must name, as it is not the default one.
+    #[serde(skip)]
+    vault: Option<String>,
     /// What it does to the answer.
     pub effect: Effect,
     /// The cause of its notice.
@@ -41,19 +47,18 @@ pub struct Problem {
 }
 
 /// Where the facts behind a problem come from. Only a look that has heard that witness can end the problem.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Witness {
     Computer,
     Nodes,
-    #[default]
     Vault,
     /// The search for signs of a thief.
     History,
 }
 
 impl Problem {
-    pub(super) fn new(kind: ProblemKind, text: String, witness: Witness, since_ms: u64) -> Self {
+    pub(super) fn new(kind: ProblemKind, text: String, witness: Witness, since_ms: u64, vault: Option<&str>) -> Self {
         let policy = kind.policy();
         Self {
             kind,
@@ -62,6 +67,8 @@ impl Problem {
             text,
             advice: String::new(),
             remedy: Remedy::ByHand,
+            step: None,
+            vault: vault.map(String::from),
             effect: policy.effect,
             cause: policy.cause,
             wait_ms: policy.wait_ms,
@@ -92,6 +99,7 @@ impl Problem {
     }
 
     pub(super) fn offer(&mut self, remedy: Remedy) -> &mut Self {
+        self.step = remedy.step(self.vault.as_deref());
         self.remedy = remedy;
         self
     }
@@ -111,7 +119,7 @@ impl Problem {
     /// The advice, and the remedy as a command to type.
     #[must_use]
     pub fn guidance(&self) -> String {
-        let command = self.remedy.step().map(|step| format!("{}: '{}'.", step.label, step.line));
+        let command = self.step.as_ref().map(|step| format!("{}: '{}'.", step.label, step.line));
         format!("{} {}", self.advice, command.unwrap_or_default()).trim().into()
     }
 
@@ -174,7 +182,7 @@ pub enum Remedy {
 }
 
 /// A remedy as a front end shows it.
-#[derive(Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct RemedyStep {
     action: &'static str,
     label: &'static str,
@@ -187,8 +195,12 @@ struct RemedyStep {
 }
 
 impl Remedy {
-    fn step(&self) -> Option<RemedyStep> {
+    fn step(&self, vault: Option<&str>) -> Option<RemedyStep> {
+        // The nightly profile names its own key.
+        let vault = vault.filter(|_| !matches!(self, Self::BackUp { .. }));
         let step = |action, label, words: &[&str]| {
+            let words =
+                Vec::from_iter(words.iter().copied().chain(vault.into_iter().flat_map(|name| ["--vault", name])));
             let line = words.iter().fold(String::from("potluck"), |line, word| format!("{line} {}", quoted(word)));
             RemedyStep { action, label, command: words.iter().map(|word| (*word).into()).collect(), line, ends: true }
         };
@@ -224,12 +236,6 @@ impl Remedy {
             Self::Check => review("check", "See what is affected", &["check"]),
             Self::CheckData => review("check-data", "See which files", &["check", "--read-data"]),
         })
-    }
-}
-
-impl Serialize for Remedy {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.step().serialize(serializer)
     }
 }
 

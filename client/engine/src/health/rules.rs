@@ -12,6 +12,8 @@ use super::facts::Status;
 use super::policy::{OVERDUE_MS, ProblemKind};
 use super::problem::{Problem, Remedy, Witness};
 use crate::human;
+use crate::session::VaultFolder;
+use crate::session::home::DEFAULT_VAULT;
 
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
@@ -38,17 +40,18 @@ impl Status {
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut list = ProblemList { facts: self, witness: Witness::Computer, problems: Vec::new() };
-        // A replaced computer has no backups and soon no key, and that is no fault.
+        for (witness, rule) in RULES {
+            list.witness = witness;
+            rule(self, &mut list);
+        }
+        // A replaced computer makes no backups and soon has no key, and that is no fault. Only the vault still matters.
         if let Some(retired) = &self.local.lineage.retired {
+            list.problems.retain(|it| it.kind <= ProblemKind::Emptied && it.kind != ProblemKind::Unknown);
+            list.witness = Witness::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
                 .since(retired.since_ms)
                 .advise("What you change here is not backed up.")
                 .offer(Remedy::Leave);
-            return list.problems;
-        }
-        for (witness, rule) in RULES {
-            list.witness = witness;
-            rule(self, &mut list);
         }
         list.problems.sort_by_key(|problem| problem.kind);
         list.problems
@@ -65,8 +68,9 @@ struct ProblemList<'a> {
 impl ProblemList<'_> {
     fn add(&mut self, kind: ProblemKind, text: impl Into<String>) -> &mut Problem {
         let since_ms = self.facts.local.first_seen_ms.get(&kind).copied().unwrap_or(self.facts.now_ms);
+        let vault = self.facts.vault.as_ref().map(VaultFolder::name).filter(|name| *name != DEFAULT_VAULT);
         let at = self.problems.len();
-        self.problems.push(Problem::new(kind, text.into(), self.witness, since_ms));
+        self.problems.push(Problem::new(kind, text.into(), self.witness, since_ms, vault));
         &mut self.problems[at]
     }
 

@@ -59,7 +59,9 @@ impl Findings {
             .extend(heard.into_iter().filter_map(|(witness, is_heard)| (is_heard || is_final).then_some(witness)));
     }
 
-    fn ends(&self, kind: ProblemKind, witness: Witness) -> bool {
+    fn ends(&self, kind: ProblemKind, witness: Option<Witness>) -> bool {
+        // Released versions have noted no witness.
+        let witness = witness.unwrap_or(if kind <= ProblemKind::Careful { Witness::Nodes } else { Witness::Computer });
         let is_hidden = kind == ProblemKind::Careful && self.problems.contains_key(&ProblemKind::No);
         self.heard.contains(&witness) && !self.problems.contains_key(&kind) && !is_hidden
     }
@@ -95,7 +97,7 @@ pub struct Told {
 #[serde(default)]
 struct OpenProblem {
     text: String,
-    witness: Witness,
+    witness: Option<Witness>,
     event: u64,
     since_ms: Option<u64>,
     /// When it was last seen, and for how long in all. Time in which this machine was off counts little.
@@ -127,8 +129,9 @@ impl Told {
     /// Whether the cluster should be asked.
     #[must_use]
     pub fn is_survey_due(&self, journal: &Journal, now_ms: u64) -> bool {
-        let remote = || self.open.iter().filter(|(_, open)| open.witness != Witness::Computer);
-        let is_unsure = self.is_unsure || remote().any(|(_, open)| open.witness == Witness::Nodes && !open.is_ripe);
+        let remote = || self.open.iter().filter(|(_, open)| open.witness != Some(Witness::Computer));
+        let is_unsure =
+            self.is_unsure || remote().any(|(_, open)| open.witness == Some(Witness::Nodes) && !open.is_ripe);
         let age = now_ms.abs_diff(if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms });
         let has_backed_up = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
         // A backup may have ended these, and the notice of a backup without room says how much is left.
@@ -224,15 +227,20 @@ impl Told {
             let mut texts = Vec::new();
             let mut urgency = Urgency::Normal;
             for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
+                // Friends who only sleep are not worth a mention.
+                if !open.is_ripe && open.witness != Some(Witness::Computer) {
+                    continue;
+                }
                 open.is_ripe = true;
                 self.last.insert(*kind, (now_ms, open.event));
-                self.owes_relief |= !kind.policy().is_lesser();
+                self.owes_relief |= !kind.is_lesser();
                 urgency = urgency.max(kind.policy().urgency);
                 texts.push(open.text.clone());
             }
             self.post(&notice(cause.words(), texts.join(" "), false), urgency, channels);
         }
-        if self.owes_relief && self.open.keys().all(|kind| kind.policy().is_lesser()) {
+        self.owes_relief &= !self.open.contains_key(&ProblemKind::Replaced);
+        if self.owes_relief && self.open.keys().all(|kind| kind.is_lesser()) {
             self.owes_relief = false;
             let rest: String = self.causes().map(|(cause, _)| format!(" But {}.", cause.words().1)).collect();
             let text = format!("The trouble with your backups is over.{rest}");
@@ -245,7 +253,7 @@ impl Told {
         self.looked_ms = now_ms;
         self.revision = findings.revision;
         self.open.retain(|kind, open| !findings.ends(*kind, open.witness));
-        self.last.retain(|kind, _| self.open.contains_key(kind) || kind.policy().is_lesser());
+        self.last.retain(|kind, _| self.open.contains_key(kind) || kind.is_lesser());
         let mut due = BTreeSet::new();
         for (kind, problems) in findings.problems {
             let open = self.open.entry(kind).or_insert(OpenProblem { seen_ms: now_ms, ..OpenProblem::default() });
@@ -253,7 +261,7 @@ impl Told {
             open.seen_ms = now_ms;
             open.since_ms = problems.iter().map(|it| it.since_ms).min();
             open.text = Vec::from_iter(problems.iter().take(TOLD_OF_A_KIND).map(Problem::notice)).join(" ");
-            open.witness = problems.iter().map(|it| it.witness).max().unwrap_or_default();
+            open.witness = problems.iter().map(|it| it.witness).max();
             open.event = problems.iter().map(|it| it.event).max().unwrap_or(0);
             open.is_ripe |= problems.iter().any(|it| open.lasted_ms >= it.wait_ms);
             let is_due =

@@ -170,7 +170,7 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
         assert_eq!(look(&mut told, &facts, reminder).len(), 1);
         assert_eq!(
             causes(look(&mut told, &healthy(), reminder)),
-            Vec::from_iter((!policy.is_lesser()).then_some("well"))
+            Vec::from_iter((!kind.is_lesser()).then_some("well"))
         );
         assert!(!told.fails_ping() && !metrics(&told).contains("} 1"));
     }
@@ -250,7 +250,11 @@ fn a_newer_version_is_told_once_two_members_run_it() {
 
 #[test]
 fn a_name_stays_text_in_a_command() {
-    let line = |name: &str| json!(Remedy::Retire { device: name.into() })["line"].clone();
+    let line = |name: &str| {
+        let mut facts = troubled(Kind::Stopped);
+        facts.computers[0].device_name = Some(name.into());
+        json!(facts.problems())[0]["remedy"]["line"].clone()
+    };
     assert_eq!(line("Ann's laptop"), "potluck device revoke \"Ann's laptop\"");
     assert_eq!(line("$(reboot)"), "potluck device revoke NAME");
 }

@@ -28,6 +28,7 @@ pub enum Cause {
     Version,
     Adopted,
     Replaced,
+    Unpruned,
 }
 
 impl Cause {
@@ -62,6 +63,7 @@ impl Cause {
             Self::Version => ("version", "your friends run a newer Potluck"),
             Self::Adopted => ("adopted", "old backups will be thinned out"),
             Self::Replaced => ("replaced", "this computer has been replaced"),
+            Self::Unpruned => ("unpruned", "old backups are not thinned out"),
         }
     }
 }

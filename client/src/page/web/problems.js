@@ -14,7 +14,6 @@ const ACTIONS = new Map([
   ["set-up", show("settings")],
   ["retire", show("settings")],
   ["loss", show("find")],
-  ["deleted", show("find")],
 ]);
 
 /** @param {Remedy | null} remedy */

@@ -19,6 +19,8 @@ pub struct LocalFacts {
     pub hold: Option<Hold>,
     /// The agent cannot write its own files.
     pub is_disk_full: bool,
+    /// The cluster was to be asked, with a key that is at hand.
+    pub has_asked: bool,
     /// When the agent first saw each kind of problem that it still sees.
     pub first_seen_ms: BTreeMap<ProblemKind, u64>,
     pub(crate) nightly_profile: PathBuf,

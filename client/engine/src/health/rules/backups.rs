@@ -60,9 +60,10 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let runs = journal.map_or(&[][..], |it| &it.runs);
     let name = human::path(&job.profile);
 
-    // A time from a fast clock proves nothing, and neither does a run that had nothing to back up.
+    // A time from a fast clock proves nothing, and neither does an idle run of a profile that should back up.
     let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
-    let good_runs = runs.iter().filter(|run| run.outcome.is_good() && run.outcome != Outcome::Nothing);
+    let good_runs =
+        runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != Outcome::Nothing || record.is_none()));
     let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|it| it.succeeded_ms));
     let begun_ms = record.map(|it| it.since_ms).into_iter().chain(journal.map(|it| it.since_ms));
     let good_ms = succeeded_ms.filter(is_past).max().or(begun_ms.filter(is_past).max()).unwrap_or(facts.now_ms);

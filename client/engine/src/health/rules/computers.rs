@@ -20,10 +20,12 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
     if local.recovery.as_ref().is_some_and(|it| it.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
             .advise("Switch it on, and run 'potluck agent now' there.")
+            .by_absence(true)
             .offer(Remedy::Recover);
     } else if local.recovery.as_ref().is_some_and(|it| it.provisional_ms.is_some()) {
         list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
             .advise("Its files follow once enough machines are on.")
+            .by_absence(true)
             .offer(Remedy::Recover);
     }
     if local.is_shutting_out {
@@ -56,7 +58,6 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
             list.add(ProblemKind::Stopped, text)
                 .about(name)
                 .since(last_ms + OVERDUE_MS)
-                .event(last_ms)
                 .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
                 .offer(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
         } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
@@ -67,10 +68,10 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
         }
     }
     let active = || facts.computers.iter().filter(|it| it.is_active());
-    if active().any(|it| it.is_scheduled) && !active().any(|it| it.may_prune) {
+    if active().any(|it| it.is_scheduled && it.wish.thinning != Consent::Refused) && !active().any(|it| it.may_prune) {
         list.add(ProblemKind::Unpruned, "none of your computers may delete by itself, so all old backups stay").advise(
             "Where your key may delete, run 'potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune' \
-             now and then.",
+             now and then. 'potluck agent set --thin off' ends this note.",
         );
     } else if let Some(wishing) = active().find(|it| it.wish.thinning == Consent::Given && !it.may_prune)
         && !active().any(|it| if it.is_this { it.may_prune && facts.is_thinned } else { it.thins() })

@@ -11,9 +11,17 @@ use crate::human;
 /// Room is short if it is less than one in so many bytes of the last backup.
 const SHORT_ROOM: u64 = 20;
 
+fn are_some_away(facts: &Status) -> bool {
+    facts.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent > 0)
+}
+
 pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
-    let Some(reports) = &facts.reports else { return };
-    if let Some(quorum) = &reports.missing_quorum {
+    if facts.reports.is_none() && !facts.local.has_asked {
+        return;
+    }
+    if let Some(reports) = &facts.reports
+        && let Some(quorum) = &reports.missing_quorum
+    {
         let away = Vec::from_iter(quorum.away.iter().map(|node| reports.label(*node))).join(", ");
         let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.needed, quorum.up);
         list.add(ProblemKind::Quorum, text).advise(format!("Ask their owners to switch these on: {away}."));
@@ -27,7 +35,7 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
     };
     list.add(kind, stored.text.trim_end_matches('.'))
         .advise(stored.advice.unwrap_or_default())
-        .by_absence(reports.overview.stripes.silent > 0);
+        .by_absence(are_some_away(facts));
 }
 
 pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
@@ -81,10 +89,9 @@ pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
         None => return,
     };
     let advice = facts.ways_to_room();
-    let are_some_away = facts.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent > 0);
     list.add(ProblemKind::Room, text)
         .advise(advice)
-        .by_absence(are_some_away && days.is_none())
+        .by_absence(are_some_away(facts) && days.is_none())
         .offer(facts.more_room());
 }
 

@@ -37,6 +37,12 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(format!("{} {SEE_LOG}", stuck.why))
             .offer(Remedy::RunAgent);
     }
+    // A released version has not noted which step it was.
+    if facts.local.journal.as_ref().is_some_and(|it| it.has_failed_step && it.stuck.is_empty()) {
+        list.add(ProblemKind::Upkeep, "a step that follows the backup has failed")
+            .advise(SEE_LOG)
+            .offer(Remedy::RunAgent);
+    }
     if chores.is_stuck() {
         list.add(ProblemKind::Upkeep, "thinning or checking has failed for two weeks")
             .advise(SEE_LOG)
