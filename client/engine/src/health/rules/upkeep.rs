@@ -74,7 +74,10 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
         .about(&adoption.name)
         .since(adoption.found_ms)
         .event(adoption.found_ms)
-        .advise("To keep them all, run 'potluck agent set --thin off' there or here. 'potluck tag' keeps single ones.");
+        .advise(
+            "To keep them all, update Potluck on that computer, run 'potluck agent set --thin off' there, and back up \
+                 once. 'potluck tag' keeps single ones.",
+        );
     }
 }
 

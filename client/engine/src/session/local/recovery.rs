@@ -15,6 +15,8 @@ pub(crate) struct RecoveryStanding {
     pub(crate) ended_ms: Option<u64>,
     pub(crate) provisional_ms: Option<u64>,
     pub(crate) gaps: Gaps,
+    /// It waits for the last backup of the computer that this one replaces.
+    pub(crate) handover: Option<serde::de::IgnoredAny>,
 }
 
 impl VaultFolder {
