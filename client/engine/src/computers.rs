@@ -179,7 +179,7 @@ impl ComputerRecord {
         let is_shut_out = self.devices.iter().any(|device| table.has_revoked(session.vault_id(), *device));
         let backups = losses::complete_backups(snapshots, &self.devices, session.now_ms());
         let made_since = |since_ms| backups.iter().filter(|it| it.snapshot.time_ms > since_ms).count();
-        match notes.successor(&self.devices) {
+        match notes.successor(session, &self.devices) {
             // A computer that goes on backing up is in use after all.
             Some((by, since_ms)) if is_shut_out || made_since(since_ms) <= PARTING_BACKUPS => Service::Replaced { by },
             _ if self.devices.iter().any(|device| table.distrusts(session.vault_id(), *device)) => Service::Revoked,
@@ -241,11 +241,20 @@ pub(crate) async fn list_by(
 pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = Notes::read(session, &session.state().await?).await?;
     for device in old - &own_devices(session) {
-        let noted = notes.successor(&[device].into());
+        let noted = notes.successor(session, &[device].into());
         if noted.is_none_or(|(by, _)| by != session.device()) {
             notes.set(device, Note::Successor { device: session.device().to_string(), since_ms: session.now_ms() });
         }
     }
+    Box::pin(notes.commit(session)).await
+}
+
+/// Takes back what [`note_successor`] has noted.
+pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
+    let mut notes = Notes::read(session, &session.state().await?).await?;
+    let own = session.device().to_string();
+    notes
+        .remove(|about, note| old.contains(&about) && matches!(note, Note::Successor { device, .. } if *device == own));
     Box::pin(notes.commit(session)).await
 }
 
@@ -255,7 +264,7 @@ pub async fn successor(
     state: &State,
     devices: &BTreeSet<DeviceId>,
 ) -> Result<Option<(DeviceId, u64)>, SessionError> {
-    Ok(Notes::readable(session, state).await?.successor(devices))
+    Ok(Notes::readable(session, state).await?.successor(session, devices))
 }
 
 /// This computer's own key and its key for the night, whichever of them the session has.

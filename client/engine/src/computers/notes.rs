@@ -186,13 +186,17 @@ impl Notes {
         losses
     }
 
-    /// The last successor, and since when it is that.
-    pub(super) fn successor(&self, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
+    /// The last successor, and since when it is that. A revoked one does not count: a thief may have written its note.
+    pub(super) fn successor(&self, session: &Session, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
         let successors = self.picked(devices, |note| match note {
             Note::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
             _ => None,
         });
-        successors.into_iter().max_by_key(|(_, since_ms)| *since_ms)
+        let table = session.cluster().members().table();
+        successors
+            .into_iter()
+            .filter(|(by, _)| !table.distrusts(session.vault_id(), *by))
+            .max_by_key(|(_, since_ms)| *since_ms)
     }
 
     pub(crate) fn announced_ms(&self, devices: &BTreeSet<DeviceId>) -> Option<u64> {
