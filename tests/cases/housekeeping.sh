@@ -35,18 +35,18 @@ case_a_guest_is_thinned_out_without_taking_its_word() {
     schedules keys --thin on
     guest second --thin on
     seq 1000000 >of-second/mailbox
-    works second
+    works second second
     echo more >>of-second/mailbox
     works second second
     rm of-second/file*
-    works second second second keys
+    works second second keys
     logs 'On "second", 12 files were deleted'
-    first=$(potluck snapshots --json | grep -oP '"id":"\K\w+' | sed -n 1p)
+    oldest=$(potluck snapshots --json | sed -n 1,4p)
     passes 3
     works keys
     logs 'Thinned out 1 old backup of "second"'
-    # The oldest would have gone first, had a small change not counted.
-    potluck dump "$first" "$here/of-second/mailbox" | cmp - <(seq 1000000)
+    # The first and the last backup of each version stay, however small the change is.
+    same "$(potluck snapshots --json | sed -n 1,4p)" "$oldest"
     ends 0 potluck device revoke second
     says 'No agent thins'
     passes 100

@@ -144,10 +144,8 @@ impl ComputerRecord {
             self.is_scheduled |= rule.is_none();
             self.wish = facts.wish;
             self.rule = match self.rule {
-                // An agent that does not thin notes no numbers of its own.
-                Some(rule) if rule.thinning != Consent::Given => {
-                    Some(Wish { keep: rule.keep.longer(facts.wish.keep), ..rule })
-                }
+                // An agent that does not thin notes neither its numbers nor its profile's rule.
+                Some(rule) if rule.thinning != Consent::Given => Some(rule.longer(facts.wish)),
                 rule => rule.or(last.by.is_none().then_some(facts.wish)),
             };
             // A computer whose key has got a passphrase can no longer withdraw its note.

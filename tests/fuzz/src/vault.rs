@@ -46,6 +46,8 @@ pub fn run(data: &[u8]) {
         let _ = text.parse::<RecoverySheet>();
         let _ = VaultSecret::from_words(text);
         let mut setup = Setup::default();
+        setup.profile = Some(text.into());
+        let _ = Wish::of(&setup);
         setup.agent = Some(text.into());
         setup.choices = Some(text.into());
         let _ = Wish::of(&setup);

@@ -39,7 +39,7 @@ impl Keep {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consent {
-    /// `--thin off` was given.
+    /// `--thin off` was given, or the profile forgets by a rule of its own.
     Refused,
     /// Thinning is off, and nobody has chosen that.
     #[default]
@@ -81,10 +81,16 @@ impl Wish {
     pub fn of(setup: &Setup) -> Self {
         let settings = toml::from_str::<ThinningSettings>(setup.agent.as_deref().unwrap_or_default());
         let choices = serde_json::from_str::<Choices>(setup.choices.as_deref().unwrap_or("{}"));
-        match (settings, choices) {
-            (Ok(settings), Ok(choices)) => Self { thinning: Consent::of(settings.thin, &choices), keep: settings.keep },
-            _ => Self { thinning: Consent::Refused, ..Self::default() },
-        }
+        let (Ok(settings), Ok(choices)) = (settings, choices) else {
+            return Self { thinning: Consent::Refused, ..Self::default() };
+        };
+        let has_own_rule =
+            |profile: &str| profile.parse::<toml::Table>().ok().is_none_or(|it| it.contains_key("forget"));
+        let thinning = match Consent::of(settings.thin, &choices) {
+            Consent::Unsaid if setup.profile.as_deref().is_some_and(has_own_rule) => Consent::Refused,
+            thinning => thinning,
+        };
+        Self { thinning, keep: settings.keep }
     }
 
     /// The wish that keeps all that either keeps.
@@ -106,6 +112,8 @@ mod tests {
         assert_eq!(wish("thin = false", "{}").thinning, Consent::Unsaid);
         assert_eq!(wish("thin = false", r#"{"keeps_all":true}"#).thinning, Consent::Refused);
         assert_eq!(wish("thin = true\n[keep]\nhours = 3", "{}").thinning, Consent::Refused);
+        let forgets = Setup { profile: Some("[forget]\nkeep-monthly = 60".into()), ..Setup::default() };
+        assert_eq!(Wish::of(&forgets).thinning, Consent::Refused);
         let keep = Keep { days: 30, ..Keep::default() };
         assert_eq!(wish("thin = true\nlater = 1\n[keep]\ndays = 30", "{}"), Wish { thinning: Consent::Given, keep });
     }

@@ -48,7 +48,9 @@ pub(super) struct KnownBackup<'a> {
 #[derive(Clone)]
 pub(super) struct ThinningTerms<'a> {
     pub(super) computer: &'a ComputerRecord,
-    /// This agent's rule. For another computer, the longest rule of all agents that thin.
+    /// All of the member's computers.
+    pub(super) household: &'a [ComputerRecord],
+    /// This agent's rule.
     pub(super) keep: Keep,
     /// The series that the computer has noted as its agent's, and their ends.
     pub(super) series: BTreeMap<String, Option<u64>>,
@@ -71,7 +73,8 @@ pub(super) enum Protected {
     VanishedFiles,
     /// The same, but it goes even so, as room is short.
     GivenUpForRoom,
-    /// Those that have changed at all. A thief could ruin a file by many small changes.
+    /// Those that have changed at all. A thief could ruin a file by many small changes. The first backup with a
+    /// version stays too, since a recovery after a theft takes no later one.
     EveryVersion,
 }
 
@@ -163,6 +166,7 @@ impl ThinningTerms<'_> {
                 continue;
             }
             let made_ms = listed.snapshot.made_ms(self.now_ms);
+            later.keep = self.rules_of_agents(made_ms).fold(later.keep, Keep::longer);
             let is_doubted = self.doubts(listed);
             let wish = later.longer(settled(if is_doubted { backup.wish.unwrap_or(unsaid) } else { rule }));
             let is_witness = is_doubted && wish != later;
@@ -175,6 +179,13 @@ impl ThinningTerms<'_> {
         }
         all.values_mut().for_each(|series| series.reverse());
         all.into_values().collect()
+    }
+
+    /// The rules of all agents that thin another computer's backup of this time, or did so until they were given up.
+    fn rules_of_agents(&self, made_ms: u64) -> impl Iterator<Item = Keep> {
+        let agents = self.household.iter().filter(|it| !self.computer.is_this && !it.is_this);
+        let in_charge = agents.filter(move |it| it.thins() || it.backed_up_ms.is_none_or(|last_ms| made_ms <= last_ms));
+        in_charge.filter_map(|it| it.rule).filter(|rule| rule.thinning == Consent::Given).map(|rule| rule.keep)
     }
 
     /// Whether a backup is like those of a schedule. Its series `has_later` ones that are.

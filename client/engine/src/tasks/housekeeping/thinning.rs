@@ -7,9 +7,9 @@ use super::versions::{LastVersions, Thinned};
 use super::{Adoption, Chores, Housekeeping, WARNING_DAYS};
 use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::Notes;
-use crate::computers::{self, DAY_MS, Keep};
+use crate::computers::{self, ComputerRecord, DAY_MS, Keep};
 use crate::human;
-use crate::session::{ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
+use crate::session::{Lineage, ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
 use crate::tasks::TaskError;
 
 /// The vault as one round of thinning finds it.
@@ -43,18 +43,21 @@ impl Housekeeping<'_> {
             state,
         };
         let SettledVault { state, all, notes, .. } = &vault;
-        let mut computers = computers::list_by(session, state, all, notes).await?;
-        let longest = computers.iter().filter(|it| it.thins()).map(|it| it.wish.keep).fold(keep, Keep::longer);
-        computers.retain(|it| it.is_this || !thins_itself(it, now_ms));
+        let computers = computers::list_by(session, state, all, notes).await?;
+        // Two computers with one key share a series, in which each would displace the other's backups.
+        let has_twin = Lineage::of(session.folder()).twin(now_ms).is_some();
+        let is_due = |it: &&ComputerRecord| if it.is_this { !has_twin } else { !thins_itself(it, now_ms) };
+        let due = Vec::from_iter(computers.iter().filter(is_due));
         let losses = [notes.losses(&notes.devices()), chores.shrunk.clone()].concat();
         let needs_room = is_crowded && chores.warned_ms.is_some_and(|ms| ms + WARNING_DAYS * DAY_MS <= self.begun_ms);
         let mut adoptions = Vec::new();
         let mut gone = Vec::new();
         let mut said = Vec::new();
-        for computer in &computers {
+        for computer in due {
             let terms = ThinningTerms {
                 computer,
-                keep: if computer.is_this { keep } else { longest },
+                household: &computers,
+                keep,
                 series: notes.series(&computer.devices),
                 announced_ms: notes.announced_ms(&computer.devices),
                 losses: &losses,
@@ -124,7 +127,10 @@ impl Housekeeping<'_> {
         let noted_by_any = vault.notes.series(&vault.notes.devices());
         let mut backups = Vec::new();
         for listed in vault.all.iter().filter(|listed| listed.snapshot.complete) {
-            if vault.damaged.contains(&Whose::Snapshot(listed.id.as_str().into())) {
+            // Only another computer's guest has wishes that nothing else records.
+            let needs_wish = !computer.is_this && listed.by.is_some();
+            let is_damaged = vault.damaged.contains(&Whose::Snapshot(listed.id.as_str().into()));
+            if is_damaged && !needs_wish {
                 continue;
             }
             let series = series_of(listed);
@@ -133,8 +139,6 @@ impl Housekeeping<'_> {
                 continue;
             }
             let is_suspect = listed.by.is_some_and(|by| table.distrusts(session.vault_id(), by));
-            // Only another computer's guest has wishes that nothing else records.
-            let needs_wish = !computer.is_this && listed.by.is_some();
             let mut wish = None;
             if !is_suspect && (needs_wish || !is_noted) {
                 wish = match BackupFacts::read(session, &vault.state, listed).await {
@@ -142,7 +146,9 @@ impl Housekeeping<'_> {
                     facts => facts?.map(|facts| facts.wish),
                 };
             }
-            backups.push(KnownBackup { listed, wish, seen_ms: chores.sightings.seen_ms(listed), is_suspect });
+            // A guest's damaged backup counts as unseen: only its wish has an effect.
+            let seen_ms = chores.sightings.seen_ms(listed).filter(|_| !is_damaged);
+            backups.push(KnownBackup { listed, wish, seen_ms, is_suspect });
         }
         Ok(backups)
     }

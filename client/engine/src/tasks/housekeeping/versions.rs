@@ -44,7 +44,10 @@ impl LastVersions<'_> {
                 Protected::VanishedFiles | Protected::GivenUpForRoom => {
                     self.has_last_version(kept, next, &choices).await?
                 }
-                Protected::EveryVersion => self.has_own_bytes(kept, next).await?,
+                Protected::EveryVersion => match series[..candidate.place].last() {
+                    Some(earlier) => self.has_own_bytes(kept, next).await? || self.has_own_bytes(kept, earlier).await?,
+                    None => true,
+                },
             };
             thinned.has_vanished_files |= is_needed;
             if !is_needed || candidate.protected == Protected::GivenUpForRoom {
@@ -54,10 +57,10 @@ impl LastVersions<'_> {
         Ok(thinned)
     }
 
-    /// Whether the next backup lacks a file's very bytes. Equal ids prove nothing: a thief can point them at rubbish.
-    async fn has_own_bytes(&self, kept: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
-        let older = self.reader(kept);
-        let mut differences = older.differences(&self.reader(next));
+    /// Whether the other backup lacks a file's very bytes. Equal ids prove nothing: a thief can point them at rubbish.
+    async fn has_own_bytes(&self, kept: &ListedSnapshot, other: &ListedSnapshot) -> Result<bool, SessionError> {
+        let reader = self.reader(kept);
+        let mut differences = reader.differences(&self.reader(other));
         while let Some(difference) = differences.next().await? {
             if let Some(old) = difference.left.filter(|old| old.kind != Kind::Dir)
                 && difference.right.is_none_or(|new| new.kind != old.kind || new.content != old.content)

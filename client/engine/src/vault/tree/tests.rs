@@ -52,6 +52,19 @@ fn the_size_below_a_prefix_is_that_of_its_entries() {
     }
 }
 
+#[test]
+fn a_comparison_notices_equal_ids_that_point_elsewhere() {
+    let keys = keys();
+    let mut store = MemoryStore::new(&keys);
+    let root = now(apply(&mut store, &keys, &None, insertions(&many(3)))).unwrap();
+    let mut forged = root.clone();
+    forged.as_mut().unwrap().pointer.offset += 1;
+    for (other, has_moved) in [(&root, false), (&forged, true)] {
+        let mut diff = Diff::new(&keys, &root, other);
+        assert_eq!((now(diff.next(&store)).unwrap(), diff.has_moved()), (None, has_moved));
+    }
+}
+
 /// A store that has lost some objects.
 struct Lossy<'a> {
     store: &'a MemoryStore,

@@ -5,6 +5,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::computers::Service;
 use crate::vault::snapshot::{NEVER, Snapshot};
 
 const DEVICE: DeviceId = DeviceId([1; 32]);
@@ -25,6 +26,7 @@ struct MadeBackup {
 #[derive(Clone, Default)]
 struct ModelVault {
     computer: ComputerRecord,
+    household: Vec<ComputerRecord>,
     backups: Vec<MadeBackup>,
     keep: Keep,
     announced_ms: Option<u64>,
@@ -61,6 +63,7 @@ impl ModelVault {
         self.backups.iter_mut().for_each(|it| _ = it.seen_ms.get_or_insert(now_ms));
         let terms = ThinningTerms {
             computer: &self.computer,
+            household: &self.household,
             keep: self.keep,
             series: BTreeMap::new(),
             announced_ms: self.announced_ms,
@@ -202,6 +205,18 @@ fn a_longer_wish_outlives_the_backup_that_has_carried_it() {
     let witness = vault.made.to_string();
     vault.nights(60, Consent::Given, NOTHING);
     assert!(vault.ids().contains(&witness) && vault.backups.len() == 8);
+}
+
+#[test]
+fn the_rule_of_a_lost_agent_holds_for_the_backups_of_its_time() {
+    let wish = Wish { thinning: Consent::Given, keep: Keep { days: 99, ..NOTHING } };
+    let agent = ComputerRecord { may_prune: true, wish, rule: Some(wish), ..ComputerRecord::default() };
+    let mut vault = ModelVault { keep: WEEK, household: vec![agent], ..ModelVault::default() };
+    vault.nights(20, Consent::Given, WEEK);
+    vault.household[0].backed_up_ms = Some(vault.now_ms);
+    vault.household[0].service = Service::Revoked;
+    vault.nights(20, Consent::Given, WEEK);
+    assert_eq!(vault.backups.len(), 20 + 7);
 }
 
 #[test]
