@@ -65,6 +65,7 @@ case_a_timer_that_does_not_run_is_no_yes() {
 }
 
 case_the_night_of_a_member_is_watched() {
+    needs faketime
     export POTLUCK_SURVEY_INTERVAL=1s
     mkdir f
     echo 1 >f/a
@@ -73,17 +74,16 @@ case_the_night_of_a_member_is_watched() {
     start 2
     eventually sees 2 2
     night=keys/default/nightly.toml
-    cp $night usual.toml
-    echo "time = \"$(date -d '74 days ago' +%FT%TZ)\"" >>$night
-    potluck run $night
-    tells 8 'Careful: the last nightly backup of .* was 7[34] d'
-    says "potluck run $here/$night"
-    potluck vault recover --sheet sheet.txt --home elsewhere --no-passphrase
-    POTLUCK_HOME=elsewhere tells 8 'Careful: the last nightly backup'
-    says 'on that machine'
-    cp usual.toml $night
     potluck run $night
     tells 0 Yes
+    later=(faketime --exclude-monotonic -f +74d potluck status)
+    ends 8 "${later[@]}"
+    says 'no backup by .* has succeeded for 74 d'
+    says "potluck run $here/$night"
+    potluck vault recover --sheet sheet.txt --home elsewhere --no-passphrase
+    ends 8 "${later[@]}" --home elsewhere
+    says 'the last nightly backup of .* was 74 d'
+    says 'on that machine'
     rm f/a
     ends 3 potluck run $night
     tells 8 'Careful: .* a folder or a disk was missing'
