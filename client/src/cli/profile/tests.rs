@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use super::step::Task;
 use super::*;
@@ -25,14 +25,16 @@ fn the_keys_of_a_section_are_the_flags_of_its_command() {
         Task::read(section).unwrap();
         assert_eq!(BTreeSet::from_iter(section.finish().unwrap()), flags);
 
-        let is_accepted = |keys: &[(&str, &str)]| {
+        let mut parser = Arguments::command();
+        let mut is_accepted = |keys: &[(&str, &str)]| {
             let text = String::from_iter(keys.iter().map(|(key, value)| format!("\n{key} = {value}")));
             let words = keys.iter().map(|(key, value)| match (*key, value.trim_matches('\'')) {
                 (_, "true") => format!("--{key}"),
                 ("paths", value) => value.into(),
                 (_, value) => format!("--{key}={value}"),
             });
-            let typed = Arguments::try_parse_from(["potluck".into(), name.into()].into_iter().chain(words));
+            let typed = parser.try_get_matches_from_mut(["potluck".into(), name.into()].into_iter().chain(words));
+            let typed = typed.and_then(|matches| Arguments::from_arg_matches(&matches));
             let written = read(&format!("[{name}]{text}")).ok().map(|steps| format!("{:?}", steps[0].task));
             assert_eq!(written, typed.ok().map(|line| format!("{:?}", line.command)), "[{name}]{text}");
             written.is_some()

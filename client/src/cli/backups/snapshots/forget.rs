@@ -98,7 +98,7 @@ impl Forget {
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         section.refuse_together("paths", &["host", "tag", "path"])?;
         section.refuse_together("prune", &["dry-run"])?;
-        if section.has("accept-loss") && !section.has("prune") {
+        if section.has("accept-loss") && !section.has("prune") && !section.has("dry-run") {
             return Err(section.mistake("accept-loss", "needs prune = true"));
         }
         let groups =
