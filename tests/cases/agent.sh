@@ -119,6 +119,9 @@ case_it_reads_a_profile_as_run_does_and_no_step_fails_in_silence() {
     profile "passphrase-file = '$here/phrase'" "${listed[@]}"
     potluck agent work
     is_stuck housekeeping
+    profile '[backup]' 'paths = []'
+    potluck agent work
+    is_stuck ''
 }
 
 case_no_work_outlives_the_agent_or_a_request_to_stop() {

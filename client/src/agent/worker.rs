@@ -118,7 +118,7 @@ impl Worker {
         // A command of the user's may have left a process that keeps the pipe open.
         let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.listener).await;
         process.listener.abort();
-        if status.success() && !was_stopped {
+        if status.success() {
             process.group.release();
         } else {
             process.group.kill();

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use super::plan::{self, Skip, StepFacts};
 use super::schedule::Patience;
-use super::{Done, Ending, Journal, News, Outcome, Profile, Record, StepId, StepKind, StuckStep, metrics};
+use super::{
+    AgentError, AgentFile, Done, Ending, Journal, News, Outcome, Profile, Record, StepId, StepKind, StuckStep, metrics,
+};
 use crate::exit::ExitCode;
 use crate::session::VaultFolder;
 use crate::vault::gaps::Gap;
 
-const NO_KEY: &str = "Old backups are not looked after: this computer has no key that opens without a passphrase.";
+const NO_KEY: &str = "This computer has no key that opens without a passphrase. 'potluck join' makes one.";
 const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no [backup], or only a dry run.";
 
 /// One run. The front end runs the steps that are due, and tells it how each has ended.
@@ -73,7 +75,7 @@ impl RunReport {
 
     /// Notes whether a step needs a person. Unlike [`Self::end`], it changes neither the exit code nor the plan.
     pub fn note(&mut self, kind: StepKind, code: ExitCode) {
-        let why = format!("The nightly step '{}' has failed: {}.", kind.name(), code.meaning());
+        let why = format!("It has ended with code {code}: {}.", code.meaning());
         match code {
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
             ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
@@ -139,6 +141,20 @@ impl RunReport {
         self.enter_findings(journal, now_ms);
     }
 
+    /// Saves the chores and runs of the agent's `own` journal. Meanwhile a run by hand may have changed the rest.
+    pub fn write_housekeeping(
+        vault: &VaultFolder,
+        own: Journal,
+        code: ExitCode,
+        now_ms: u64,
+    ) -> Result<(), AgentError> {
+        let mut journal = Journal { chores: own.chores, runs: own.runs, ..Journal::read(vault) };
+        let mut report = Self::default();
+        report.note(StepKind::Housekeeping, code);
+        report.enter_findings(&mut journal, now_ms);
+        journal.write(vault)
+    }
+
     /// Updates the journal's gaps and stuck steps, and returns whether they have changed.
     pub fn enter_findings(&self, journal: &mut Journal, now_ms: u64) -> bool {
         let old = journal.clone();
@@ -151,8 +167,30 @@ impl RunReport {
             journal.stuck.retain(|it| it.step != step);
             journal.stuck.extend(why.clone().map(|why| StuckStep { step, why, since_ms }));
         }
-        journal.has_failed_step = !journal.stuck.is_empty();
+        // A released version has not noted which step it was, so only a good run ends that failure.
+        let is_unnamed = old.has_failed_step && old.stuck.is_empty() && !self.outcome().is_good();
+        journal.has_failed_step = is_unnamed || !journal.stuck.is_empty();
         journal.revision += 1;
-        journal.stuck != old.stuck || journal.gaps != old.gaps
+        journal.stuck != old.stuck || journal.gaps != old.gaps || journal.has_failed_step != old.has_failed_step
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::Home;
+
+    #[test]
+    fn only_a_good_run_ends_an_old_failure_and_housekeeping_does_not_bring_it_back() {
+        let home = tempfile::tempdir().unwrap();
+        let vault = Home::at(home.path().into()).vault("default").unwrap();
+        std::fs::create_dir_all(vault.path()).unwrap();
+        let agents = Journal { has_failed_step: true, ..Journal::default() };
+        let mut journal = agents.clone();
+        assert!(!RunReport::default().enter_findings(&mut journal, 1));
+        assert!(RunReport { is_idle: true, ..RunReport::default() }.enter_findings(&mut journal, 2));
+        journal.write(&vault).unwrap();
+        RunReport::write_housekeeping(&vault, agents, ExitCode::Success, 3).unwrap();
+        assert!(!Journal::read(&vault).has_failed_step);
     }
 }

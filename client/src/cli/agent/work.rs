@@ -35,8 +35,10 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     journal.write(&vault)?;
 
     let mut report = ProfileRun { context, path, is_agents: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
-    let has_work = Lineage::of(&vault).retired.is_none();
-    let facts = StepFacts { has_work, lacks_key: lacks_key(&vault), awaits_files: Recovery::is_pending(&vault) };
+    let lacks_key = lacks_key(&vault);
+    // A member who has ended the backups has also taken the agent's key away.
+    let has_work = Lineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
+    let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(&vault) };
     let housekeeping = report.plan(StepKind::Housekeeping, facts);
     report.enter_outcome(&mut journal, clock());
     journal.detail(report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::line));
@@ -68,9 +70,8 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         journal.chores.note(false, begun_ms);
         journal.detail([format!("Old backups were not looked after: {why}.")]);
     }
-    report.note(StepKind::Housekeeping, ended.unwrap_or_else(|why| why.exit()));
-    report.enter_findings(&mut journal, clock());
-    Ok(journal.write(&vault)?)
+    RunReport::write_housekeeping(&vault, journal, ended.unwrap_or_else(|why| why.exit()), clock())?;
+    Ok(())
 }
 
 async fn ping(context: &Context<'_>, vault: &VaultFolder, Settings { notify, .. }: &Settings, outcome: Outcome) {
