@@ -41,6 +41,7 @@ case_a_guest_is_thinned_out_without_taking_its_word() {
     rm of-second/file*
     works second second keys
     logs 'On "second", 12 files were deleted'
+    [[ $(potluck status || true) =~ on.\"second\",.12.files ]]
     oldest=$(potluck snapshots --json | sed -n 1,4p)
     passes 3
     works keys
@@ -64,8 +65,11 @@ case_a_guest_that_has_not_asked_is_thinned_out_30_days_after_the_notice() {
         passes $days
         works keys
     done
-    same "$(grep -oP '"name":"\K\w+(?=","found_ms)' keys/default/agent.journal)" silent
-    sed -i 's/"told_ms":null/"told_ms":1/' keys/default/agent.journal
+    potluck status >status.txt || true
+    same "$(grep -oP 'old backups of "\K\w+' status.txt)" silent
+    # With all notices off, the warning in the status counts as told.
+    potluck notify --desktop off
+    potluck agent look
     works keys
     passes 29
     works keys
