@@ -254,7 +254,10 @@ mod tests {
         for text in [
             r#"{"name":"pc"}"#,
             r#"{"nightly":"04"}"#,
-            r#"{"rule":{"wish":{"thinning":"given","keep":{"days":7,"weeks":4,"months":1,"years":9}},"backs_up":true}}"#,
+            concat!(
+                r#"{"rule":{"wish":{"thinning":"given","keep":{"days":7,"weeks":4,"months":1,"years":9}},"#,
+                r#""backs_up":true}}"#
+            ),
             r#"{"series":{"id":"ab","until_ms":null}}"#,
             r#"{"loss":{"found_ms":2,"before_ms":1,"before":"cd","files":30}}"#,
             r#"{"successor":{"device":"05","since_ms":3}}"#,

@@ -89,7 +89,7 @@ pub struct Setup {
     pub home: String,
     /// The ids of the computer's devices.
     pub devices: Vec<String>,
-    /// The id of the paths and tags that the schedule has backed up. A backup with others has only inherited the record.
+    /// The id of the paths and tags that the schedule has backed up. A backup with others has inherited the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selection: Option<String>,
     /// Whether the computer may prune without a passphrase.

@@ -136,7 +136,7 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
             false if Choices::of(&vault).keeps_all => format!("everything. With --thin on: {rule}"),
             false => format!("everything, unless another of your computers gives notice. With --thin on: {rule}"),
             true if vault.needs_passphrase()? == Some(true) => {
-                "everything, as its key may not delete, unless another of your computers thins: see 'potluck vault lock'".into()
+                "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
             }
             true if !vault.prunes_unasked()? => format!("at least {rule}. A computer that may prune does the thinning"),
             true => rule,
