@@ -128,7 +128,9 @@ impl Oracle {
             spare(&Vec::from_iter(holders.into_values()), stripe.header.scheme.k())
         };
         let zones: BTreeSet<usize> = machines.all.iter().filter(|one| one.exists()).map(|one| one.zone).collect();
+        // A concern that hides a Yes also hides its sentence about zones.
         if let Some((..0, id)) = self.at_best(by, from, without_zone)
+            && answer.text.starts_with("Yes")
             && zones.len() > 1
             && !answer.text.contains("zone")
         {
