@@ -88,13 +88,17 @@ cat_is_lost() {
     has kate .bashrc 'the new computer'
 }
 
-# cat_is_ruined: Cat's last backup has lost her 12 photos, and has a scrambled letter. Kate's computer is new.
-cat_is_ruined() {
+# cat_has_photos: Cat has backed up 12 photos and a letter. Kate's computer is new.
+cat_has_photos() {
     house cat
     house kate
     has cat Docs/letter 'Dear all'
     at cat sh -c 'seq 12 | split -l1 -d - Docs/photo'
     joins cat --folder Docs
+}
+
+# cat_is_ruined: her last backup lacks the photos, and its letter is scrambled.
+cat_is_ruined() {
     rm home/cat/Docs/photo*
     has cat Docs/letter 'Pay me'
     backs_up cat

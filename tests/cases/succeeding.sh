@@ -7,6 +7,7 @@ tells() { { at "$1" potluck status 2>&1 || true; } | grep -E -- "$2"; }
 
 case_a_large_loss_is_named_and_the_backup_before_it_can_be_chosen() {
     club
+    cat_has_photos
     cat_is_ruined
     before=$(at cat potluck snapshots --json | grep -oP '"id":"\K.{8}' | sed -n 1p)
     loses cat
@@ -20,6 +21,7 @@ case_a_large_loss_is_named_and_the_backup_before_it_can_be_chosen() {
 
 case_a_chosen_backup_does_not_give_way_to_a_newer_one() {
     club
+    cat_has_photos
     cat_is_ruined
     ends 0 typing kate 'Which one' '' 'Which backup' 2 Begin '' -- potluck recover --replace --sheet "$here/cat.txt"
     at kate potluck agent stop
@@ -28,6 +30,8 @@ case_a_chosen_backup_does_not_give_way_to_a_newer_one() {
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
     silent find home/kate -name 'From *'
     ends 4 at cat potluck snapshots
+    at cat potluck leave --yes --force
+    ends 1 tells cat 'has replaced'
 }
 
 case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
@@ -41,6 +45,11 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     says 'last changes follow'
     ends 4 at kate potluck vault sheet
     at kate potluck agent stop
+    # A backup with a gap is not the last.
+    chmod 0 home/cat/Docs/thesis
+    ends 3 backs_up cat
+    backs_up kate
+    chmod 600 home/cat/Docs/thesis
     backs_up cat
     backs_up kate
     same "$(<home/kate/Docs/thesis)" final
@@ -48,6 +57,20 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     tells cat 'kate-pc has replaced'
     at cat potluck join --yes --new-key --words "$here/cat.txt"
     ends 1 tells cat 'has replaced'
+}
+
+case_a_newer_backup_with_a_large_loss_replaces_nothing() {
+    club
+    cat_has_photos
+    ends 0 at kate potluck recover --yes --replace --sheet "$here/cat.txt"
+    # The second of these backups would not run if the replacement still held.
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --computer none
+    for _ in 1 2; do backs_up cat; done
+    ends 0 at kate potluck recover --yes --replace --sheet "$here/cat.txt" --computer cat-pc
+    at kate potluck agent stop
+    cat_is_ruined
+    backs_up kate
+    same "$(cat home/kate/{Docs/letter,Docs/photo11,From*/Docs/letter} | xargs)" 'Dear all 12 Pay me'
 }
 
 case_a_copied_home_is_noticed_and_gets_a_key_of_its_own() {

@@ -257,6 +257,7 @@ impl Recovery {
             self.plan.notes.push(format!("{name} is not shut out: see 'potluck device list', and revoke it."));
         }
         if !has_ended {
+            self.plan.is_partial = true;
             let date = human::date(self.plan.backup_ms);
             self.plan.notes.push(format!("What has changed on {name} since {date} is only there."));
         }

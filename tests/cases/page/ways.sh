@@ -70,6 +70,7 @@ case_a_lost_computer_and_a_second_one() {
 
 case_a_replacement_goes_back_to_before_a_loss() {
     club
+    cat_has_photos
     cat_is_ruined
     browses kate replaces "$(words cat)" "$(outside ann)"
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'

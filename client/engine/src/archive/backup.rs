@@ -213,11 +213,13 @@ impl<'a> Backup<'a> {
             }
             header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
         }
-        let relatives = match self.setup {
-            Some(_) => Some(Box::pin(Relatives::find(session, writer.base(), &mut kept, header.time_ms)).await),
+        let relatives = match &self.setup {
+            Some(record) => {
+                Some(Box::pin(Relatives::find(session, writer.base(), &mut kept, record, header.time_ms)).await)
+            }
             None => None,
         };
-        let setup = relatives.as_ref().zip(self.setup.as_ref()).map(|(relatives, record)| relatives.add_to(record));
+        let setup = relatives.as_ref().map(|relatives| relatives.record.clone());
         pass.setup.clone_from(&setup);
         let mut parent = find_parent(session, &kept, &header);
         if let (true, Some(last)) = (self.options.reread, &parent)
@@ -260,7 +262,9 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
-            relatives.into_iter().for_each(|relatives| relatives.end(session));
+            if let Some(relatives) = relatives.filter(|_| snapshot.left_out == 0) {
+                relatives.end(session);
+            }
             self.options.host.iter().for_each(|host| hosts::note(session, host));
         }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })

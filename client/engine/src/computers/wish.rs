@@ -25,7 +25,9 @@ impl Default for Keep {
 
 impl Keep {
     /// The rule that keeps all that either keeps.
-    pub(crate) fn longer(self, other: Self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn longer(self, other: Self) -> Self {
         Self {
             days: self.days.max(other.days),
             weeks: self.weeks.max(other.weeks),

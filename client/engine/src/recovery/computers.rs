@@ -261,9 +261,10 @@ impl LostComputer {
         recorded.map(|it| RecordedCopy { updated_ms: it.updated_ms.min(Some(last_ms)), ..it.clone() }).collect()
     }
 
-    /// Whether it has heard of its successor, and has completed a backup since.
+    /// Whether it has heard of its successor, and has made a backup without gaps since.
     pub(super) fn has_made_last_backup(&self) -> bool {
-        self.main().snapshot.complete && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
+        let last = &self.main().snapshot;
+        last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
     }
 
     /// Its name.

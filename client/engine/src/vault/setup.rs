@@ -27,8 +27,8 @@ impl Trail {
     /// Most times that it keeps.
     pub(crate) const LIMIT: usize = 32;
 
-    /// Most bytes that a backup adds to a record: two keys, and 20 digits and a comma for each time.
-    const ROOM: usize = 32 + 21 * Self::LIMIT;
+    /// Most bytes that it adds to a record: its key, and 20 digits and a comma for each time.
+    const ROOM: usize = 16 + 21 * Self::LIMIT;
 
     fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -105,9 +105,11 @@ pub struct Setup {
     pub(crate) copies: Vec<RecordedCopy>,
     #[serde(skip_serializing_if = "Trail::is_empty")]
     pub(crate) trail: Trail,
-    /// The computer has heard of its successor, and backs up no more once this backup is complete.
+    /// The computer has heard of its successor, and backs up no more if this backup is complete and has no open gap.
+    /// A run sets it in the record for its final backup, which clears it unless it finds a successor.
+    #[doc(hidden)]
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_last: bool,
+    pub is_last: bool,
 }
 
 impl Setup {
@@ -133,11 +135,9 @@ impl Setup {
         serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
     }
 
-    /// Adds what only the backup itself knows to a record. [`Setup::encode`] has left room for it.
-    pub(crate) fn completed(record: &Bytes, trail: Trail, is_last: bool) -> Bytes {
-        let longer =
-            serde_json::from_slice(record).and_then(|setup| serde_json::to_vec(&Self { trail, is_last, ..setup }));
-        longer.map_or_else(|_| record.clone(), Bytes::from)
+    /// Its record with a trail, for which [`Setup::encode`] has left room.
+    pub(crate) fn with_trail(self, trail: Trail) -> Bytes {
+        serde_json::to_vec(&Self { trail, ..self }).unwrap_or_default().into()
     }
 
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn copies_and_the_trail_are_as_documented() {
         let copies = vec![RecordedCopy { path: "/disk".into(), updated_ms: Some(1) }];
-        let record = Setup::completed(&Setup { copies, ..Setup::default() }.encode().0, Trail(vec![2, 3]), true);
+        let record = Setup { copies, is_last: true, ..Setup::default() }.with_trail(Trail(vec![2, 3]));
         assert!(record.ends_with(br#""copies":[{"path":"/disk","updated_ms":1}],"trail":[2,3],"last":true}"#));
     }
 

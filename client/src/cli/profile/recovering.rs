@@ -24,9 +24,11 @@ use crate::page::selection::keep_folders;
 use crate::session::{Home, Session, SessionError, VaultFolder};
 use crate::vault::keyfile::Protection;
 
-/// The record for the snapshots of a nightly profile.
-pub(super) fn setup(profile: &Path, screen: &Screen) -> Option<Bytes> {
-    let (record, is_whole) = setup_here(&nightly_vault(profile)?.1).encode();
+/// The record for the snapshots of a nightly profile. Only a backup that `ends_whole_run` can retire this computer.
+pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
+    let mut setup = setup_here(&nightly_vault(profile)?.1);
+    setup.is_last = ends_whole_run;
+    let (record, is_whole) = setup.encode();
     if !is_whole {
         screen
             .warn("the settings are too long for the backup to carry all of them: put long lists into an exclude-file");

@@ -123,11 +123,13 @@ impl ProfileRun<'_> {
     /// Runs each step, and again while it waits for nodes.
     async fn run_steps(&self, steps: Vec<Step>, report: &mut RunReport) {
         let screen = self.context.screen;
+        let count = steps.len();
         for mut step in steps {
             let Ok(id) = report.begin(step.kind) else { return };
             if let Task::Backup(backup) = &mut step.task {
                 backup.disk_gone.extend_from_slice(self.disk_gone);
-                backup.setup = recovering::setup(self.path, screen);
+                let is_whole = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
+                backup.setup = recovering::setup(self.path, is_whole && id.number == count, screen);
             }
             // Carry on even if standard output is closed.
             let _ = screen.remark(format!("== {id}"));

@@ -185,6 +185,7 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
         if recovery.ended_ms.is_some() && (is_whole || retry_ms.is_none_or(has_tried)) {
             drop(meter);
             let next = match recovery.is_provisional() {
+                true if recovery.plan.is_chosen => "The old computer is retired after its next backup.",
                 true if recovery.awaits_last_backup() => {
                     "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
                 }

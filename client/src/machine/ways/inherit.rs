@@ -113,7 +113,7 @@ fn targets(Settings { notify, .. }: &Settings) -> String {
 }
 
 impl Inheritance {
-    /// If a thief may have written them, the rules for thinning are the usual ones, and the whole profile needs
+    /// If a thief may have written them, thinning keeps at least the usual backups, and the whole profile needs
     /// consent.
     pub(super) fn of(lost: &LostComputer, places: &Places) -> Self {
         let folders = lost.main().snapshot.paths.iter().map(|path| places.of(path)).collect();
@@ -124,7 +124,7 @@ impl Inheritance {
         let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
         let (mut plain, mut rest) = profile.clone().map(|(_, table)| split(table, places)).unwrap_or_default();
         if places.is_doubted {
-            settings.iter_mut().for_each(|settings| settings.keep = Default::default());
+            settings.iter_mut().for_each(|settings| settings.keep = settings.keep.longer(Default::default()));
             (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
         }
         if let Some(Choices { accepted, .. }) = &mut choices {

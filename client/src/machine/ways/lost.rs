@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use potluck_engine::computers::note_successor;
+use potluck_engine::computers::{note_successor, withdraw_successor};
 use potluck_engine::recovery::{LostComputer, Recovery};
 use potluck_proto::durable;
 use potluck_proto::text::{bare, same_name};
@@ -140,6 +140,13 @@ async fn take_over<G: Guide>(
     };
     if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
         OwnAgent::of(host.home)?.stop()?;
+    }
+    // The computer of a replacement that is given up must go on with its backups.
+    if let Some(begun) = Recovery::unfinished(vault).filter(Recovery::awaits_last_backup)
+        && !lost.as_ref().is_some_and(|lost| begun.plan.is_of(lost))
+        && let Some(old) = computers.iter().find(|old| begun.plan.is_of(old))
+    {
+        Box::pin(withdraw_successor(session, &old.devices)).await.map_err(step("the replacement is not called off"))?;
     }
     match planned {
         None => Recovery::call_off(vault).map_err(MachineError::from)?,

@@ -21,9 +21,10 @@ const DOUBT: &str = "The time of the theft is not certain, so your programs' set
 const TWIN: &str = "Another computer has the same key, and loses it too. If you still use that one, run 'potluck join \
                     --new-key' there.";
 
-const HANDOVER: &str = "The old computer makes one more backup, and then stops. What has changed there follows by \
-                        itself, if it is switched on within 30 days. If it gives space, it goes on with that until you \
-                        run 'potluck leave' there.";
+const HANDOVER: &str = "The old computer makes one more backup, and then stops. If it gives space, it goes on with \
+                        that until you run 'potluck leave' there.";
+
+const FOLLOWS: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
 
 /// What the user has agreed to.
 pub(super) enum Agreed {
@@ -142,7 +143,8 @@ impl Planning<'_> {
         notes.extend(plan.places.is_doubted.then(|| DOUBT.into()));
         notes.extend(self.lost.has_twin.then(|| TWIN.into()));
         let mut settings = inheritance.map_or_else(|| vec![GOES_ON.into()], Inheritance::sentences);
-        settings.extend((replaces && !plan.is_chosen).then(|| HANDOVER.into()));
+        settings.extend(replaces.then(|| HANDOVER.into()));
+        settings.extend((replaces && !plan.is_chosen).then(|| FOLLOWS.into()));
         let listed = |kept: &ListedSnapshot| ListedBackup {
             id: kept.id.clone(),
             time_ms: kept.snapshot.time_ms,

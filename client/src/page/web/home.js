@@ -109,7 +109,7 @@ function showRecovery(activity) {
     ...(recovery.waits ? ["Some files wait for machines that are off. Ask your friends to switch them on."] : []),
   ];
   if (aside > 0) lines.push(`Put aside, so that nothing here is overwritten: ${count(aside, "file")}, in ${recovery.aside}.`);
-  if (recovery.awaits_last_backup) lines.push(`Switch ${host} on once more. Its last changes follow after its next backup.`);
+  if (recovery.awaits_last_backup) lines.push(`Switch ${host} on once more. It is retired after its next backup without a gap.`);
   else if (recovery.provisional) lines.push("Machines that are off may know a newer backup. Its files follow once they are on.");
   lines.push(...recovery.notes);
   if (lost > 0) lines.push(`${count(lost, "file")} could not come back yet. “Find files” shows whether an earlier backup has one.`);

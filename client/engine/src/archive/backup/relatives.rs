@@ -16,6 +16,8 @@ pub(super) struct Relatives {
     lineage: Lineage,
     /// The name of the computer that has replaced this one.
     successor: Option<String>,
+    /// The computer's set-up, as this backup records it.
+    pub(super) record: Bytes,
 }
 
 /// Whether the computer that has made this backup has gone on with another key.
@@ -41,7 +43,13 @@ async fn successor_name(session: &Session, state: &State, kept: &[ListedSnapshot
 
 impl Relatives {
     /// Notes a backup of this time in the trail. It takes a twin's backups out of `kept`, as they make bad parents.
-    pub(super) async fn find(session: &Session, state: &State, kept: &mut Vec<ListedSnapshot>, time_ms: u64) -> Self {
+    pub(super) async fn find(
+        session: &Session,
+        state: &State,
+        kept: &mut Vec<ListedSnapshot>,
+        record: &Bytes,
+        time_ms: u64,
+    ) -> Self {
         let saved = Lineage::of(session.folder());
         let mut lineage = saved.clone();
         let strangers = strangers(session, state, kept, &own_devices(session), &saved.trail).await;
@@ -61,14 +69,13 @@ impl Relatives {
             tracing::warn!(%error, "cannot note that this computer has begun a backup");
             lineage = saved;
         }
-        Self { lineage, successor: successor_name(session, state, kept).await }
+        let setup: Setup = serde_json::from_slice(record).unwrap_or_default();
+        let successor = if setup.is_last { successor_name(session, state, kept).await } else { None };
+        let record = Setup { is_last: successor.is_some(), ..setup }.with_trail(lineage.trail.clone());
+        Self { lineage, successor, record }
     }
 
-    pub(super) fn add_to(&self, record: &Bytes) -> Bytes {
-        Setup::completed(record, self.lineage.trail.clone(), self.successor.is_some())
-    }
-
-    /// Retires this computer if it has a successor. The backup must be complete.
+    /// Retires this computer if it has a successor. The backup must be complete, and have no open gap.
     pub(super) fn end(self, session: &Session) {
         let Some(successor) = self.successor else { return };
         let lineage = Lineage { retired: Some(Retired { successor, since_ms: session.now_ms() }), ..self.lineage };
