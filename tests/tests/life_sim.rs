@@ -142,6 +142,7 @@ fn each_file_comes_back_or_its_member_is_told() {
     let year = life::household::live(sim::seed(1), 45, true).unwrap();
     assert_eq!(year.faults, BTreeMap::new(), "{:?}", year.notices);
     assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
+    assert!(year.moved > 50 && year.remedied.contains("stopped"), "{year:?}");
 }
 
 #[test]
@@ -171,6 +172,7 @@ fn fresh_years() {
                         year.judged,
                         year.crowded_days
                     );
+                    println!("  remedied: {:?}; not tried: {:?}", year.remedied, year.untried);
                     year.faults.iter().for_each(|(kind, (days, first))| println!("  {kind}, on {days} days; {first}"));
                     failed.lock().extend((!year.faults.is_empty()).then_some(seed));
                 }

@@ -22,6 +22,12 @@ pub(super) const DAY: Duration = Duration::from_secs(86_400);
 /// The webhook is no address, so each notice stays in the outbox.
 const SETTINGS: &str = "thin = true\n[notify]\nwebhook = 'nowhere'";
 
+/// A computer of the same member that is not on the desk now.
+pub(super) struct Computer {
+    pub(super) device: Device,
+    vault: VaultFolder,
+}
+
 pub(super) struct Desk {
     pub(super) cluster: SimCluster,
     pub(super) processes: Processes<()>,
@@ -59,6 +65,27 @@ impl Desk {
         desk.run(&["vault", "delay", delay, "--words", &sheet]).await?;
         fs::write(desk.vault.path().join("agent.toml"), SETTINGS)?;
         Ok(desk)
+    }
+
+    /// The file with the recovery sheet.
+    pub(super) fn sheet(&self) -> String {
+        text(&self.top.join("sheet"))
+    }
+
+    /// A computer on which nothing is set up yet.
+    pub(super) fn buy(&mut self, host: &str) -> anyhow::Result<Computer> {
+        let home = self.top.join(format!("keys-{host}"));
+        fs::create_dir(&home)?;
+        // This marks a container. A set-up starts no agent there, which would be a real process.
+        fs::write(home.join(".node.kept"), "")?;
+        let vault = Home::at(home.clone()).vault("default")?;
+        Ok(Computer { device: Device { host: host.into(), ip: self.cluster.new_ip(), home }, vault })
+    }
+
+    /// Lets the `other` computer and the one on the desk change places.
+    pub(super) fn swap(&mut self, other: &mut Computer) {
+        std::mem::swap(&mut self.device, &mut other.device);
+        std::mem::swap(&mut self.vault, &mut other.vault);
     }
 
     /// Runs a command that may fail.

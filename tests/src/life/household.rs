@@ -1,13 +1,16 @@
 //! A seeded year of one home folder under the agent, with an oracle that judges files.
 //!
-//! `folder` has the files and what happens to them, and `judge` has the rules. The oracle sees only what a member sees:
-//! the notices, and the results of `status`, `restore` and `find`.
+//! `folder` has the files and what happens to them, and `computers` the member's changing computers. `judge` has the
+//! rules for files, and `problems` those for what the member is told. The oracle sees only what a member sees: the
+//! notices, the disks, and the results of commands.
 
+mod computers;
 mod databases;
 mod folder;
 mod judge;
+mod problems;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
@@ -16,8 +19,10 @@ use potluck_engine::agent::{AgentFile, Journal, Outcome};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::computers::Laptop;
 use self::folder::{Folder, Trouble};
 use self::judge::Judge;
+use self::problems::Inbox;
 use super::desk::{self, DAY, Desk};
 use crate::sim::Network;
 
@@ -40,6 +45,24 @@ pub struct Household {
     pub judged: (u64, u64),
     /// The most days in a row on which small files had no room, although no films came.
     pub crowded_days: u32,
+    /// How many files were compared after they had come over to a new computer.
+    pub moved: u64,
+    /// The kinds of problems whose remedy was carried out.
+    pub remedied: BTreeSet<String>,
+    /// Those whose remedy needs a real machine.
+    pub untried: BTreeSet<String>,
+}
+
+/// The member, in the course of the year.
+struct Member {
+    desk: Desk,
+    folder: Folder,
+    judge: Judge,
+    /// That of the computer on the desk.
+    inbox: Inbox,
+    laptop: Option<Laptop>,
+    rng: StdRng,
+    day: u32,
 }
 
 /// Lives so many days. Without `has_trouble` the member only adds, edits and deletes a few files.
@@ -48,17 +71,34 @@ pub fn live(seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household
 }
 
 async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
-    let (mut desk, mut rng) = (Desk::set_up(network, seed, MACHINES, "30d").await?, StdRng::seed_from_u64(seed));
+    let mut desk = Desk::set_up(network, seed, MACHINES, "30d").await?;
     desk.run(&["vault", "scheme", "1+1"]).await?;
-    let vault = desk.vault.profile()?.vault;
-    desk.cluster.set_quota(vault, 2 * ROOM).await?;
-    let (mut folder, mut judge) = (Folder::fill(&desk.top, rng.random())?, Judge::default());
+    desk.cluster.set_quota(desk.vault.profile()?.vault, 2 * ROOM).await?;
+    let mut rng = StdRng::seed_from_u64(seed);
+    let folder = Folder::fill(&desk.top, rng.random())?;
+    let mut member =
+        Member { desk, folder, judge: Judge::default(), inbox: Inbox::default(), laptop: None, rng, day: 0 };
+    let laptop_days = days / 4..days * 4 / 9;
+    let replaced_on = days / 3;
+    let lost_on = days * 3 / 4;
     let mut off_until = 0;
     for day in 0..days {
         tokio::time::sleep(Duration::from_secs(20)).await;
+        member.day = day;
+        member.judge.day = day;
+        member.desk.processes.ahead_ms = 0;
+        member.use_laptop(&laptop_days, has_trouble).await?;
+        let Member { desk, folder, rng, .. } = &mut member;
         folder.begin_day(day)?;
-        desk.processes.ahead_ms = 0;
-        let event = if has_trouble && day > 2 { rng.random_range(0..150) } else { u32::MAX };
+        let changes_computer = day == replaced_on || day == lost_on;
+        if changes_computer {
+            off_until = day;
+            folder.end_troubles(|_| true)?;
+        }
+        if day == lost_on && has_trouble {
+            folder.scramble()?;
+        }
+        let event = if has_trouble && day > 2 && !changes_computer { rng.random_range(0..150) } else { u32::MAX };
         tracing::info!(day, event, troubles = ?folder.troubles);
         let mut closes_after_ms = None;
         match event {
@@ -79,26 +119,43 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
         }
         if day >= off_until {
             fs::write(desk.vault.nightly_profile(), folder.profile())?;
-            let (before, run_before) = (folder.expected()?, last_run_ms(&desk));
-            let writers = folder.start_writers();
-            if let Some(after_ms) = closes_after_ms {
-                shut_down_early(&mut desk, after_ms).await;
-            }
-            let notices = desk.wake().await?;
-            writers.abort();
-            writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
-            let room =
-                ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
-            judge.hear(day, (&folder, &before), (room, desk.processes.ahead_ms != 0), notices);
-            desk.processes.ahead_ms = 0;
-            if last_run_ms(&desk) != run_before {
-                judge.after_backup(&mut desk, &folder, before).await?;
-            }
-            judge.look_for_vanished(&mut desk, &mut rng).await?;
+            member.night(closes_after_ms).await?;
+            member.try_a_remedy().await?;
+            member.judge.look_for_vanished(&mut member.desk, &mut member.rng).await?;
         }
-        desk.sleep(DAY).await;
+        if day == replaced_on {
+            member.replace_computer().await?;
+        } else if day == lost_on {
+            member.lose_computer().await?;
+        }
+        member.desk.sleep(DAY).await;
     }
-    Ok(judge.end(has_trouble))
+    Ok(member.judge.end(has_trouble))
+}
+
+impl Member {
+    /// Lets the agent on the desk do what is due, and judges that.
+    async fn night(&mut self, closes_after_ms: Option<u64>) -> anyhow::Result<()> {
+        let Self { desk, folder, judge, inbox, .. } = self;
+        let before = folder.expected()?;
+        let run_before = last_run_ms(desk);
+        let writers = folder.start_writers();
+        if let Some(after_ms) = closes_after_ms {
+            shut_down_early(desk, after_ms).await;
+        }
+        let notices = desk.wake().await?;
+        writers.abort();
+        writers.await.unwrap_or(Ok(())).context("the backup has harmed a program")?;
+        let status = inbox.compare(desk, &notices, judge).await?;
+        let vault = desk.vault.profile()?.vault;
+        let room = ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
+        judge.hear((folder, &before), (room, desk.processes.ahead_ms != 0), notices);
+        desk.processes.ahead_ms = 0;
+        if last_run_ms(desk) != run_before {
+            judge.after_backup(desk, folder, before, &status).await?;
+        }
+        Ok(())
+    }
 }
 
 /// When the last run began whose backup was not cut short.

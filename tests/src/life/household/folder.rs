@@ -97,7 +97,7 @@ impl Folder {
         Ok(folder)
     }
 
-    fn add(&mut self, place: &str, size: u64) -> std::io::Result<()> {
+    pub(super) fn add(&mut self, place: &str, size: u64) -> std::io::Result<()> {
         self.write(self.top.join(place).join(format!("file-{}", self.versions)), size)
     }
 
@@ -168,6 +168,12 @@ impl Folder {
             Trouble::Films => Ok(()),
             Trouble::RestlessFile => self.write(place.join("image"), 40_000),
         }
+    }
+
+    /// Ends these troubles before their time.
+    pub(super) fn end_troubles(&mut self, ends: impl Fn(Trouble) -> bool) -> std::io::Result<()> {
+        let ended = Vec::from_iter(self.troubles.extract_if(.., |trouble, _| ends(*trouble)));
+        ended.into_iter().try_for_each(|(trouble, _)| self.end(trouble))
     }
 
     fn end(&mut self, trouble: Trouble) -> std::io::Result<()> {

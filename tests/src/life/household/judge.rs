@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use potluck::cli::Exit;
 use potluck_proto::notice::Notice;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -33,10 +34,10 @@ const REMINDER_DAYS: u32 = 7;
 
 #[derive(Default)]
 pub(super) struct Judge {
-    day: u32,
-    year: Household,
+    pub(super) day: u32,
+    pub(super) year: Household,
     /// The versions that the last backup has brought back.
-    stored: BTreeMap<PathBuf, Version>,
+    pub(super) stored: BTreeMap<PathBuf, Version>,
     /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
     vanished: Vec<(PathBuf, Version, u32)>,
     /// The first day of each gap that the last backup has.
@@ -51,6 +52,8 @@ pub(super) struct Judge {
     warned_on: Option<u32>,
     /// The first day of the present row of backups that had no room for small files, although no films came.
     crowded_since: Option<u32>,
+    /// The day of the laptop's last backup, until it is retired.
+    pub(super) laptop_on: Option<u32>,
 }
 
 fn restored(target: &Path, path: &Path) -> PathBuf {
@@ -64,19 +67,22 @@ fn read_restored(target: &Path, path: &Path) -> Option<Vec<u8>> {
 }
 
 impl Judge {
-    fn fault(&mut self, kind: &'static str, example: String) {
+    pub(super) fn fault(&mut self, kind: &'static str, example: String) {
         self.year.faults.entry(kind).or_insert_with(|| (0, format!("day {}: {example}", self.day))).0 += 1;
+    }
+
+    fn has_laptop_stopped(&self) -> bool {
+        self.laptop_on.is_some_and(|on| self.day >= on + 2)
     }
 
     /// `room` is what the nodes' disks show to be left of the quota.
     pub(super) fn hear(
         &mut self,
-        day: u32,
         (folder, now): (&Folder, &Expected),
         (room, is_clock_wrong): (u64, bool),
         notices: Vec<Notice>,
     ) {
-        self.day = day;
+        let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
         if self.stored.values().filter(|version| now.lacks(version)).count() >= MANY {
@@ -93,6 +99,7 @@ impl Judge {
                 "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
                 // One reminder follows.
                 "shrunk" => within(8, self.loss_seen_on),
+                "overdue" => self.has_laptop_stopped(),
                 "upkeep" => within(0, self.wrong_clock_on),
                 _ => false,
             };
@@ -114,10 +121,12 @@ impl Judge {
         desk: &mut Desk,
         folder: &Folder,
         before: Expected,
+        status: &Exit,
     ) -> anyhow::Result<()> {
-        let (target, status) = (desk.top.join("restored"), desk.attempt(&["status"]).await?);
-        let (answer, mut lacking) = (field(&status, "safety"), Vec::new());
-        desk.attempt(&["restore", "latest", "--target", &text(&target)]).await?;
+        let target = desk.top.join("restored");
+        let (answer, mut lacking) = (field(status, "safety"), Vec::new());
+        desk.attempt(&["restore", "latest", "--path", &text(&desk.top.join("home")), "--target", &text(&target)])
+            .await?;
         let mut stored = BTreeMap::new();
         for (path, version) in &before.files {
             let bytes = read_restored(&target, path).unwrap_or_default();
@@ -139,8 +148,8 @@ impl Judge {
         let torn = before.databases.iter().filter(|(path, rows)| !is_sound(&restored(&target, path), *rows));
         lacking.extend(torn.map(|(path, _)| path.clone()));
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
-        self.judge_gaps(folder, &lacking, &answer, &field(&status, "gaps"));
-        self.count_crowded_days(folder, &field(&status, "gaps"));
+        self.judge_gaps(folder, &lacking, &answer, &field(status, "gaps"));
+        self.count_crowded_days(folder, &field(status, "gaps"));
         for (path, version) in std::mem::replace(&mut self.stored, stored) {
             if before.lacks(&version) && self.stored.get(&path) != Some(&version) {
                 self.vanished.push((path, version, self.day));
@@ -174,6 +183,7 @@ impl Judge {
             Some(path) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
             Some(path) => self.fault("a file is lacking, and status does not name it", text(path)),
             None if lacking.is_empty() == (answer["answer"] == "yes") => {}
+            None if self.has_laptop_stopped() && answer["answer"] == "careful" => {}
             // These are in doubt even if the backup happens to have them whole.
             None if in_doubt.iter().any(|it| folder.troubles.contains_key(it)) && answer["answer"] == "careful" => {}
             None => self.fault("the answer does not fit the files", answer.to_string()),

@@ -1,0 +1,140 @@
+//! The member's computers: a laptop comes and stops, and the one on the desk is first replaced and later lost.
+//!
+//! All share one real file system. So a computer's folders are moved away while another one uses their paths.
+
+use std::fs;
+use std::ops::Range;
+
+use anyhow::{Context, ensure};
+use potluck_engine::recovery::Recovery;
+
+use super::Member;
+use super::problems::Inbox;
+use crate::life::desk::Computer;
+use crate::life::members::text;
+use crate::life::processes::objects;
+use crate::vaults::noise;
+
+/// The second computer, with files of its own. Its agent keeps house too.
+pub(super) struct Laptop {
+    computer: Computer,
+    inbox: Inbox,
+}
+
+impl Member {
+    /// The laptop joins on the first of these days, and backs up on the others.
+    /// Only a member without trouble thinks of retiring it afterwards.
+    pub(super) async fn use_laptop(&mut self, days: &Range<u32>, has_trouble: bool) -> anyhow::Result<()> {
+        let Self { desk, judge, day, .. } = self;
+        let sheet = desk.sheet();
+        if *day == days.end && !has_trouble {
+            let devices = objects(&desk.run(&["device", "list"]).await?);
+            let name = devices.iter().filter_map(|it| it["name"].as_str()).find(|name| name.contains("laptop"));
+            desk.run(&["device", "revoke", name.context("the laptop is not listed")?, "--words", &sheet]).await?;
+            judge.laptop_on = None;
+        }
+        if !days.contains(day) {
+            return Ok(());
+        }
+        let work = desk.top.join("work");
+        fs::create_dir_all(&work)?;
+        fs::write(work.join(format!("note-{day}")), noise((*day).into(), 300))?;
+        let laptop = match &mut self.laptop {
+            Some(laptop) => laptop,
+            none => none.insert(Laptop { computer: desk.buy("laptop")?, inbox: Inbox::default() }),
+        };
+        desk.swap(&mut laptop.computer);
+        if *day == days.start {
+            desk.run(&["join", "--yes", "--no-service", "--no-backup", "--words", &sheet, "--folder", &text(&work)])
+                .await?;
+        } else {
+            let notices = desk.wake().await?;
+            laptop.inbox.compare(desk, &notices, judge).await?;
+        }
+        desk.swap(&mut laptop.computer);
+        judge.laptop_on = Some(*day);
+        Ok(())
+    }
+
+    /// The old computer has a file that no backup has yet.
+    pub(super) async fn replace_computer(&mut self) -> anyhow::Result<()> {
+        self.folder.add("home/Letters", 300)?;
+        let mut other = self.recover_on("successor", &["--replace"]).await?;
+
+        self.swap(&mut other)?;
+        let before = self.folder.expected()?;
+        self.desk.run(&["agent", "work"]).await?;
+        self.desk.run(&["agent", "look"]).await?;
+        let notices = self.desk.wake().await?;
+        self.inbox.compare(&mut self.desk, &notices, &mut self.judge).await?;
+        if !self.inbox.told_on.contains_key("replaced") {
+            self.judge.fault("a replaced computer does not say so", format!("{notices:?}"));
+        }
+        self.judge.stored.extend(before.files.into_iter().max_by_key(|(_, version)| version.number));
+
+        self.swap(&mut other)?;
+        self.desk.run(&["agent", "work"]).await?;
+        self.move_in(other).await
+    }
+
+    pub(super) async fn lose_computer(&mut self) -> anyhow::Result<()> {
+        let lost = self.recover_on("heir", &[]).await?;
+        let notes = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.notes;
+        if self.inbox.told_on.get("shrunk") == Some(&self.day) && !notes.iter().any(|it| it.contains("--backup")) {
+            self.judge.fault("a recovery does not name a large loss", format!("{notes:?}"));
+        }
+        self.move_in(lost).await
+    }
+
+    /// Puts a new computer on the desk, and lets it fetch the files. Returns the old one.
+    async fn recover_on(&mut self, host: &str, flags: &[&str]) -> anyhow::Result<Computer> {
+        let mut other = self.desk.buy(host)?;
+        self.swap(&mut other)?;
+        let sheet = self.desk.sheet();
+        let target = text(&self.desk.top.join(host));
+        let recover = ["recover", "--yes", "--no-service", "--sheet", &sheet, "--target", &target];
+        let exit = self.desk.attempt(&[&recover[..], &["--computer", &other.device.host], flags].concat()).await?;
+        // The command ends where it would watch the agent, whose part the desk plays.
+        ensure!(exit.err.contains("the agent has stopped"), "{exit:?}");
+        self.desk.run(&["agent", "work"]).await?;
+        Ok(other)
+    }
+
+    fn swap(&mut self, other: &mut Computer) -> std::io::Result<()> {
+        self.desk.swap(other);
+        self.swap_disks()
+    }
+
+    fn swap_disks(&self) -> std::io::Result<()> {
+        let top = &self.desk.top;
+        for name in ["home", "disk", "music"] {
+            let away = top.join("away").join(name);
+            fs::create_dir_all(&away)?;
+            fs::rename(&away, top.join("moving"))?;
+            fs::rename(top.join(name), away)?;
+            fs::rename(top.join("moving"), top.join(name))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the new computer has all files, and that the `old` one is shut out.
+    async fn move_in(&mut self, mut old: Computer) -> anyhow::Result<()> {
+        let Self { desk, judge, .. } = self;
+        judge.year.moved += judge.stored.len() as u64;
+        if let Some((path, _)) =
+            judge.stored.iter().find(|(path, version)| fs::read(path).ok() != Some(version.bytes()))
+        {
+            judge.fault("a file has not come over to the new computer", text(path));
+        }
+        desk.swap(&mut old);
+        if desk.attempt(&["snapshots"]).await?.code == 0 {
+            judge.fault("the old computer is not shut out", desk.device.host.clone());
+        }
+        desk.swap(&mut old);
+        // The year goes on with the originals, as the mail program has its databases open.
+        self.swap_disks()?;
+        fs::remove_dir_all(self.desk.top.join("away"))?;
+        self.inbox = Inbox::default();
+        Ok(())
+    }
+}

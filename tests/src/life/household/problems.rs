@@ -1,0 +1,147 @@
+//! The oracle for what the member is told. It has two rules:
+//!
+//! 4. `status` and the notices agree. A problem is told once its wait is over, and a notice names a problem that holds.
+//! 5. A remedy, when carried out, ends its problem.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use potluck::cli::Exit;
+use potluck_engine::health::ProblemKind;
+use potluck_proto::notice::Notice;
+use rand::RngExt;
+use serde_json::Value;
+
+use super::folder::Trouble;
+use super::judge::Judge;
+use super::{DAY_MS, Member};
+use crate::life::desk::Desk;
+use crate::life::processes::field;
+
+/// The manual counts at most so much of a wait between two looks.
+const COUNTED_MS: u64 = DAY_MS as u64 / 2;
+
+/// One of the `problems` of a status.
+#[derive(Debug, Clone)]
+struct ShownProblem {
+    kind: ProblemKind,
+    object: Value,
+}
+
+impl ShownProblem {
+    fn all(status: &Exit) -> anyhow::Result<Vec<Self>> {
+        let objects = field(status, "problems");
+        let read =
+            |object: &Value| Ok(Self { kind: serde_json::from_value(object["kind"].clone())?, object: object.clone() });
+        objects.as_array().with_context(|| format!("status has no list: {status:?}"))?.iter().map(read).collect()
+    }
+
+    fn cause(&self) -> &str {
+        self.object["cause"].as_str().unwrap_or_default()
+    }
+
+    /// The manual lets these come and go between two reminders.
+    fn is_lesser(&self) -> bool {
+        self.object["effect"] == "none"
+            || ["full", "left-out", "stopped", "replaced"].contains(&self.kind.policy().name)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Sighting {
+    first_day: u32,
+    lasted_ms: u64,
+}
+
+/// What one computer has shown and told.
+#[derive(Default)]
+pub(super) struct Inbox {
+    shown: Vec<ShownProblem>,
+    looked_on: u32,
+    sightings: BTreeMap<ProblemKind, Sighting>,
+    /// The day of the last notice with each cause.
+    pub(super) told_on: BTreeMap<String, u32>,
+}
+
+impl Inbox {
+    /// Holds the notices of a look against the status right after it, which it returns.
+    pub(super) async fn compare(
+        &mut self,
+        desk: &mut Desk,
+        notices: &[Notice],
+        judge: &mut Judge,
+    ) -> anyhow::Result<Exit> {
+        let status = desk.attempt(&["status"]).await?;
+        let host = &desk.device.host;
+        let day = judge.day;
+        self.shown = ShownProblem::all(&status)?;
+        for Notice { cause, text, is_good, .. } in notices {
+            let agrees = match is_good {
+                true => self.shown.iter().all(ShownProblem::is_lesser),
+                false => self.shown.iter().any(|problem| problem.cause() == cause),
+            };
+            if !agrees {
+                judge.fault("status does not bear a notice out", format!("{host}: {text} But: {:?}", self.shown));
+            }
+            self.told_on.insert(cause.clone(), day);
+        }
+        self.sightings.retain(|kind, _| self.shown.iter().any(|problem| problem.kind == *kind));
+        if std::mem::replace(&mut self.looked_on, day) < day {
+            self.sightings.values_mut().for_each(|sighting| sighting.lasted_ms += COUNTED_MS);
+        }
+        for problem in &self.shown {
+            let sighting = *self.sightings.entry(problem.kind).or_insert(Sighting { first_day: day, lasted_ms: 0 });
+            let reminder_days = (problem.kind.policy().reminder_ms / DAY_MS as u64) as u32;
+            let is_fresh = |on: &u32| day <= on + reminder_days && (problem.is_lesser() || *on >= sighting.first_day);
+            let is_due = Some(sighting.lasted_ms) >= problem.object["wait_ms"].as_u64();
+            if is_due && !self.told_on.get(problem.cause()).is_some_and(is_fresh) {
+                judge.fault("a problem has outlasted its wait without a notice", format!("{host}: {}", problem.object));
+            }
+        }
+        Ok(status)
+    }
+}
+
+impl Member {
+    /// Acts on one of today's notices: always on the first of a kind, and then on every other.
+    pub(super) async fn try_a_remedy(&mut self) -> anyhow::Result<()> {
+        let is_news = |problem: &ShownProblem| self.inbox.told_on.get(problem.cause()) == Some(&self.day);
+        let offers = self.inbox.shown.iter().filter(|it| is_news(it) && it.object["remedy"]["ends"] == true);
+        for problem in offers.cloned().collect::<Vec<_>>() {
+            let kind = problem.kind.policy().name;
+            if self.judge.year.remedied.contains(kind) && self.rng.random() {
+                continue;
+            }
+            let Some(exit) = self.carry_out(&problem.object["remedy"]).await? else {
+                self.judge.year.untried.insert(kind.into());
+                continue;
+            };
+            self.judge.year.remedied.insert(kind.into());
+            let status = self.desk.attempt(&["status"]).await?;
+            let is_same =
+                |it: &&ShownProblem| it.kind == problem.kind && it.object["subject"] == problem.object["subject"];
+            if let Some(left) = ShownProblem::all(&status)?.iter().find(is_same) {
+                self.judge.fault("a remedy does not end its problem", format!("{} after {}", left.object, exit.err));
+            }
+            return self.night(None).await;
+        }
+        Ok(())
+    }
+
+    /// `None` for a remedy that starts or stops real processes.
+    async fn carry_out(&mut self, remedy: &Value) -> anyhow::Result<Option<Exit>> {
+        let sheet = self.desk.sheet();
+        let mut words = Vec::from_iter(remedy["command"].as_array().into_iter().flatten().filter_map(Value::as_str));
+        match words[..] {
+            // The advice is to correct the cause first. The clock is right again already.
+            ["run", ..] => self.folder.end_troubles(|trouble| trouble == Trouble::AbsentDisk)?,
+            ["agent", "now"] => words[1] = "work",
+            ["join" | "leave" | "recover" | "agent", ..] => return Ok(None),
+            _ => words.extend(["--words", &sheet]),
+        }
+        if remedy["action"] == "retire" {
+            self.judge.laptop_on = None;
+        }
+        self.desk.attempt(&words).await.map(Some)
+    }
+}
