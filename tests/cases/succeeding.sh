@@ -81,7 +81,7 @@ case_a_copied_home_is_noticed_and_gets_a_key_of_its_own() {
     at cat potluck agent stop
     cp -a home/cat/. home/twin
     rm -r home/twin/keys/.node*
-    sed -i 's|/home/cat|/home/twin|g' home/twin/keys/default/nightly.toml
+    sed -i 's|home/cat|home/twin|g' home/twin/keys/default/nightly.toml
     # So far this is only a move to another name.
     for name in cat twin twin; do backs_up $name; done
     ends 1 tells twin --new-key

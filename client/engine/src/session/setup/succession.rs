@@ -1,4 +1,4 @@
-//! A new device takes over the folder of one that was revoked, has run out or was copied. Staged changes and cache stay.
+//! A new device takes over the folder of one that was revoked, has run out or was copied. All else in it stays.
 //!
 //! The new device is first set up in a folder of its own. So a token that turns out to be of no use changes nothing.
 
