@@ -28,7 +28,7 @@ use super::{Cluster, ReadError};
 const PAUSE: Duration = Duration::from_millis(400);
 
 /// Most bytes of idle rebuild buffers kept for reuse.
-const POOL_LIMIT: usize = 16 << 20;
+const POOL_LIMIT: usize = 8 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 

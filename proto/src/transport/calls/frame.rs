@@ -23,7 +23,7 @@ const CHUNKS: usize = 32;
 const POOLED_FROM: usize = 64 << 10;
 
 /// Most bytes of idle buffers in the pool, which all endpoints of the process share.
-const POOL_LIMIT: usize = 48 << 20;
+const POOL_LIMIT: usize = 24 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
