@@ -50,6 +50,12 @@ pub struct StuckStep {
     pub since_ms: u64,
 }
 
+impl StuckStep {
+    pub(crate) fn has_met_damage(&self) -> bool {
+        self.why.contains(ExitCode::Damaged.meaning())
+    }
+}
+
 /// One try to back up and to keep house.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

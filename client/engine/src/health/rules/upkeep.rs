@@ -30,7 +30,8 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::RunAgent);
     }
     for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck) {
-        list.add(ProblemKind::Upkeep, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
+        let kind = if stuck.has_met_damage() { ProblemKind::Damaged } else { ProblemKind::Upkeep };
+        list.add(kind, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
             .about(stuck.step.name())
             .since(stuck.since_ms)
             .event(stuck.since_ms)
