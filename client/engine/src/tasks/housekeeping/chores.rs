@@ -35,7 +35,7 @@ pub struct Chores {
     pub(crate) shrunk: Vec<LargeLoss>,
     /// The time of the last backup that was searched for one.
     pub(super) compared_ms: u64,
-    /// The series that an older version has thinned, each by the id of its last snapshot, until the vault has them.
+    /// The snapshots of the last run. An older version has noted the last one of each series that it thinned.
     pub(super) series: Vec<String>,
     /// The backups of other computers that were searched for large losses.
     pub(super) sightings: Sightings,

@@ -38,7 +38,7 @@ impl Housekeeping<'_> {
             }
         }
         notes.commit(session).await?;
-        chores.series.clear();
+        chores.series = self.made.to_vec();
         Ok(None)
     }
 
@@ -76,6 +76,7 @@ impl Housekeeping<'_> {
         for (id, until_ms) in series.iter_mut().filter(|_| is_good) {
             *until_ms = until_ms.or(newest_ms.get(id).copied());
         }
+        // Backups that follow the agent's last one of a series are a person's own.
         series.extend(inherited.iter().filter_map(with_id).map(|last| (series_of(last), Some(last.snapshot.time_ms))));
         series.extend(self.made.iter().filter_map(with_id).map(|made| (series_of(made), None)));
         notes.remove(|device, note| device == own && matches!(note, Note::Series { .. }));
