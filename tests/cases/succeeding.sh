@@ -54,7 +54,7 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     backs_up kate
     same "$(<home/kate/Docs/thesis)" final
     ends 4 at cat potluck snapshots
-    tells cat 'kate-pc has replaced'
+    tells cat '"kate-pc" has replaced'
     at cat potluck join --yes --new-key --words "$here/cat.txt"
     ends 1 tells cat 'has replaced'
 }

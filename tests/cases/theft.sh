@@ -135,7 +135,7 @@ case_malware_rewrites_everything_and_status_gives_the_way_back() {
     eventually ends 0 as desk potluck status
     says '2[01] files deleted or rewritten'
     local since
-    since=$(grep -oP 'undelete --since \K\S+' "$here.said" | sed -n 1p)
+    since=$(grep -oP "undelete --since \K[^']+" "$here.said" | sed -n 1p)
     ends 0 as desk potluck undelete --since "$since"
     says '20 changed files'
     potluck cat papers/7.txt | cmp - f/7.txt

@@ -56,6 +56,6 @@ impl Newcomer {
                 " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."
             }
         };
-        format!("If one belongs to nobody in the club, the founder runs 'potluck node evict'.{vetting}")
+        format!("If nobody in the club owns one of them, the founder runs 'potluck node evict'.{vetting}")
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
-/// Judges one profile by its record, which has every run, and by the agent's journal, which also has those that crashed.
+/// Judges one profile by its record, and by the agent's journal, which also has the runs that crashed.
 fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let record = job.record.as_ref();
     let journal = facts.local.journal.as_ref().filter(|_| job.is_nightly);
