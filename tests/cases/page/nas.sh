@@ -11,6 +11,8 @@ up() {
     on nas "$cases/page/container.py" node "$nas" >node.log 2>&1 &
     # The agent depends on it, and they share a volume that only one of them can make.
     eventually compgen -G "$nas/volumes/node/*.kept"
+    # The job empties its log only once it runs, and the last address must not count until then.
+    rm -f agent.log
     on nas "$cases/page/container.py" agent "$nas" >agent.log 2>&1 &
     eventually grep https: agent.log
 }
