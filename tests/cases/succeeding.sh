@@ -45,6 +45,7 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     says 'last changes follow'
     ends 4 at kate potluck vault sheet
     at kate potluck agent stop
+    tells kate 'has not made its last backup'
     # A backup with a gap is not the last.
     chmod 0 home/cat/Docs/thesis
     ends 3 backs_up cat
