@@ -35,12 +35,7 @@ impl Choices {
     /// Those of a vault. A file that is missing or damaged holds none.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        Self::read(vault).inspect_err(|error| tracing::warn!(%error, "{FILE} cannot be read")).unwrap_or_default()
-    }
-
-    fn read(vault: &VaultFolder) -> io::Result<Self> {
-        let bytes = durable::read(&vault.of_computer().join(FILE))?;
-        bytes.map_or(Ok(Self::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
+        vault.computers_note(FILE)
     }
 
     /// Changes those of a vault.

@@ -64,11 +64,7 @@ impl Copies {
     /// Those of a vault. A file that is missing or damaged holds none.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        let read = || -> io::Result<Self> {
-            let bytes = durable::read(&vault.of_computer().join(FILE))?;
-            bytes.map_or(Ok(Self::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
-        };
-        read().inspect_err(|error| tracing::warn!(%error, "{FILE} cannot be read")).unwrap_or_default()
+        vault.computers_note(FILE)
     }
 
     fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, KeptCopy>) -> T) -> io::Result<T> {

@@ -615,6 +615,15 @@ impl VaultFolder {
         self.owners().unwrap_or(&self.path)
     }
 
+    /// One of this computer's JSON files. The default stands for one that is missing or damaged.
+    pub(super) fn computers_note<T: serde::de::DeserializeOwned + Default>(&self, name: &str) -> T {
+        let read = || -> io::Result<T> {
+            let bytes = durable::read(&self.of_computer().join(name))?;
+            bytes.map_or(Ok(T::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
+        };
+        read().inspect_err(|error| tracing::warn!(%error, "{name} cannot be read")).unwrap_or_default()
+    }
+
     /// The folder of the catalog. A nightly device shares its owner's.
     pub(in crate::session) fn catalog(&self) -> PathBuf {
         self.owners().unwrap_or(&self.path).join(CATALOG)

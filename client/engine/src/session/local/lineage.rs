@@ -50,11 +50,7 @@ impl Lineage {
     /// That of a vault. If the file is missing or damaged, the next backups find it all out again.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        let read = || -> io::Result<Self> {
-            let bytes = durable::read(&vault.of_computer().join(FILE))?;
-            bytes.map_or(Ok(Self::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
-        };
-        read().inspect_err(|error| tracing::warn!(%error, "{FILE} cannot be read")).unwrap_or_default()
+        vault.computers_note(FILE)
     }
 
     /// The twin, unless it has stopped backing up.
