@@ -22,34 +22,38 @@ pub(crate) fn were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> Strin
     potluck_proto::human::many(files, "file was", "files were")
 }
 
+/// A large loss in words.
+pub(crate) struct LossNews {
+    pub(crate) found_ms: u64,
+    /// What has gone, as a part of a sentence.
+    pub(crate) text: String,
+    /// How it comes back.
+    pub(crate) advice: String,
+}
+
 impl LargeLoss {
-    /// The last of one computer's losses, if it was found within so many days: when that was, and how its files come
-    /// back.
-    #[must_use]
-    pub fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<(u64, String)> {
+    /// The last of one computer's losses, if it was found within so many days.
+    pub(crate) fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<LossNews> {
         let recent = losses.iter().filter(|it| now_ms.abs_diff(it.found_ms) < days * DAY_MS);
         let found_ms = recent.clone().map(|it| it.found_ms).max()?;
         // One run may have compared several backups.
         let (last, earlier): (Vec<_>, Vec<_>) = recent.partition(|it| it.found_ms == found_ms);
         let first = *last.iter().min_by_key(|it| it.before_ms)?;
-        let mut text = format!(
-            "{} deleted or rewritten since {}. If that was not meant, put them back from that day's backup. It stays \
-             for at least 90 days.",
-            were(last),
-            human::date(first.before_ms),
-        );
+        let text = format!("{} deleted or rewritten since {}", were(last), human::date(first.before_ms));
+        let mut advice =
+            String::from("If that was not meant, put them back from that day's backup. It stays for at least 90 days.");
         if let Some(id) = first.before.as_deref().map(human::short) {
-            text += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
+            advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
         // After an earlier loss, that backup may itself hold scrambled files.
         if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {
             let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
             let files = were(earlier);
             let date = human::date(oldest.before_ms);
-            text +=
+            advice +=
                 &format!(" Earlier, {files} deleted or rewritten too. The last backup before that is of {date}{id}.");
         }
-        Some((found_ms, text))
+        Some(LossNews { found_ms, text, advice })
     }
 
     pub(crate) fn is_among(&self, known: &[Self]) -> bool {

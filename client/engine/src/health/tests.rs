@@ -103,6 +103,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Upkeep => local.journal.as_mut().unwrap().stuck.push(StuckStep {
             step: StepKind::Prune,
             why: "It has failed.".into(),
+            has_met_damage: false,
             since_ms: NOW,
         }),
         Kind::Stalled => facts.chores.begin(LAST_WEEK),

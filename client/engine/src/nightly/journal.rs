@@ -46,14 +46,11 @@ pub struct StuckStep {
     pub step: StepKind,
     /// A sentence that names no file.
     pub why: String,
+    /// Stored data was damaged.
+    #[serde(default)]
+    pub has_met_damage: bool,
     /// When it first got stuck.
     pub since_ms: u64,
-}
-
-impl StuckStep {
-    pub(crate) fn has_met_damage(&self) -> bool {
-        self.why.contains(ExitCode::Damaged.meaning())
-    }
 }
 
 /// One try to back up and to keep house.

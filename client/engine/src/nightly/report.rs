@@ -15,6 +15,23 @@ use crate::vault::gaps::Gap;
 const NO_KEY: &str = "This computer has no key that opens without a passphrase. 'potluck join' makes one.";
 const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no [backup], or only a dry run.";
 
+/// Why a step needs a person.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    NoKey,
+    Ended(ExitCode),
+}
+
+impl Obstacle {
+    fn of_step(self, step: StepKind, since_ms: u64) -> StuckStep {
+        let why = match self {
+            Self::NoKey => NO_KEY.into(),
+            Self::Ended(code) => format!("It has ended with code {code}: {}.", code.meaning()),
+        };
+        StuckStep { step, why, has_met_damage: self == Self::Ended(ExitCode::Damaged), since_ms }
+    }
+}
+
 /// One run. The front end runs the steps that are due, and tells it how each has ended.
 #[derive(Debug, Default)]
 pub struct RunReport {
@@ -30,7 +47,7 @@ pub struct RunReport {
     pub is_idle: bool,
     done: Vec<Done>,
     /// Why a step needs a person; `None` if it does not. The run has not shown either of a step that is not listed.
-    stuck: BTreeMap<StepKind, Option<String>>,
+    stuck: BTreeMap<StepKind, Option<Obstacle>>,
     patience: Patience,
 }
 
@@ -52,7 +69,7 @@ impl RunReport {
         match decision {
             Ok(()) => self.patience.begin_step(),
             Err(Skip::NoWork) => self.note(kind, ExitCode::Success),
-            Err(Skip::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(NO_KEY.into())),
+            Err(Skip::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(Obstacle::NoKey)),
             Err(_) => {}
         }
         decision.map(|()| StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
@@ -75,11 +92,10 @@ impl RunReport {
 
     /// Notes whether a step needs a person. Unlike [`Self::end`], it changes neither the exit code nor the plan.
     pub fn note(&mut self, kind: StepKind, code: ExitCode) {
-        let why = format!("It has ended with code {code}: {}.", code.meaning());
         match code {
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
             ExitCode::Success | ExitCode::LeftOut => _ = self.stuck.entry(kind).or_default(),
-            _ => _ = self.stuck.insert(kind, Some(why)),
+            _ => _ = self.stuck.insert(kind, Some(Obstacle::Ended(code))),
         }
     }
 
@@ -165,7 +181,7 @@ impl RunReport {
         for (&step, why) in &self.stuck {
             let since_ms = old.stuck.iter().find(|it| it.step == step).map_or(now_ms, |it| it.since_ms);
             journal.stuck.retain(|it| it.step != step);
-            journal.stuck.extend(why.clone().map(|why| StuckStep { step, why, since_ms }));
+            journal.stuck.extend(why.map(|why| why.of_step(step, since_ms)));
         }
         // A released version has not noted which step it was, so only a good run ends that failure.
         let is_unnamed = old.has_failed_step && old.stuck.is_empty() && !self.outcome().is_good();

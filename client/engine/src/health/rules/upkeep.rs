@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::ProblemList;
 use crate::computers::LargeLoss;
+use crate::computers::losses::LossNews;
 use crate::health::facts::Status;
 use crate::health::policy::ProblemKind;
 use crate::health::problem::Remedy;
@@ -30,7 +31,7 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::RunAgent);
     }
     for stuck in facts.local.journal.iter().flat_map(|journal| &journal.stuck) {
-        let kind = if stuck.has_met_damage() { ProblemKind::Damaged } else { ProblemKind::Upkeep };
+        let kind = if stuck.has_met_damage { ProblemKind::Damaged } else { ProblemKind::Upkeep };
         list.add(kind, format!("the nightly step \"{}\" does not succeed", stuck.step.name()))
             .about(stuck.step.name())
             .since(stuck.since_ms)
@@ -85,12 +86,11 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
 /// The recent large losses of this computer, or of the `other` one.
 pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut ProblemList<'_>) {
     let now_ms = list.facts.true_ms();
-    let Some((found_ms, sentences)) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else { return };
-    let (text, advice) = sentences.split_once(". ").unwrap_or((&sentences, ""));
+    let Some(LossNews { found_ms, text, advice }) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else { return };
     // "latest" names a backup of this computer.
     let before = losses.iter().find(|it| it.found_ms == found_ms && other.is_none()).and_then(|it| it.before.clone());
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
-    list.add(ProblemKind::Shrunk, other.map_or(text.into(), |name| format!("on {name:?}, {text}")))
+    list.add(ProblemKind::Shrunk, other.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
         .about(other.unwrap_or_default())
         .since(found_ms)
         .event(if (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms) { reminder_ms } else { found_ms })

@@ -132,7 +132,8 @@ impl Chores {
     /// The last large loss, if it was found within so many days: when that was, and how its files come back.
     #[must_use]
     pub fn last_loss(&self, days: u64, now_ms: u64) -> Option<(u64, String)> {
-        LargeLoss::describe(&self.shrunk, days, self.true_ms.unwrap_or(now_ms))
+        let news = LargeLoss::describe(&self.shrunk, days, self.true_ms.unwrap_or(now_ms))?;
+        Some((news.found_ms, format!("{}. {}", news.text, news.advice)))
     }
 
     /// The computers whose thinning waits for a notice, or for the 30 days after it.
