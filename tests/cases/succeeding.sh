@@ -13,10 +13,12 @@ case_a_large_loss_is_named_and_the_backup_before_it_can_be_chosen() {
     loses cat
     ends 3 at kate potluck recover --yes --sheet "$here/cat.txt"
     says "lost 13 files.*--backup $before"
+    tells kate "had lost 13 files.*--backup $before"
     ends 2 at kate potluck recover --yes --sheet "$here/cat.txt" --computer cat-pc --backup list
     says "$before"
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --backup "$before"
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
+    ends 1 tells kate 'had lost'
 }
 
 case_a_chosen_backup_does_not_give_way_to_a_newer_one() {
@@ -72,6 +74,20 @@ case_a_newer_backup_with_a_large_loss_replaces_nothing() {
     cat_is_ruined
     backs_up kate
     same "$(cat home/kate/{Docs/letter,Docs/photo11,From*/Docs/letter} | xargs)" 'Dear all 12 Pay me'
+    tells kate 'another version of 1 file'
+}
+
+case_the_successor_of_an_unlocked_computer_stores_nothing_again() {
+    club
+    house cat
+    house kate
+    at cat sh -c 'mkdir Docs && head -c 3000000 /dev/urandom >Docs/film'
+    at cat potluck join "$(at ann potluck invite cat)" --yes --space 1GB --sheet sheet.txt --folder Docs
+    ends 0 at kate potluck recover --yes --replace --sheet "$here/home/cat/sheet.txt"
+    at kate potluck agent stop
+    backs_up kate
+    ends 0 at kate potluck stats
+    says '^stored +3(\.[01])? MB'
 }
 
 case_a_copied_home_is_noticed_and_gets_a_key_of_its_own() {

@@ -60,6 +60,9 @@ pub struct Recovery {
     /// The old computer still works, and is to make a last backup.
     #[serde(default)]
     handover: Option<Handover>,
+    /// How many more files are put aside than before it caught up with a later backup.
+    #[serde(default)]
+    late_conflicts: u64,
     /// What it has ended without.
     #[serde(default)]
     gaps: Gaps,
@@ -86,6 +89,8 @@ struct RecoveryProgress {
     /// The recovery has ended once. From then on, a file that was back stays deleted if the member deletes it.
     is_handed_over: bool,
     waits_only_for_disk: bool,
+    /// The files that were put aside when it first caught up after its end.
+    aside_before: Option<u64>,
 }
 
 impl Recovery {
@@ -95,6 +100,7 @@ impl Recovery {
         Self {
             provisional_ms: plan.stale_ms.filter(|_| !plan.is_final()),
             handover: None,
+            late_conflicts: 0,
             plan,
             tally: Tally::default(),
             ended_ms: None,
@@ -227,6 +233,9 @@ impl Recovery {
                 plan.notes.push("The files from before stay here, and their newer versions are put aside.".into());
             }
             let new = Vec::from_iter(lost.main().snapshot.paths.iter().filter(|path| !self.plan.covers(path)));
+            if self.ended_ms.is_some() {
+                self.progress.aside_before.get_or_insert(self.tally.put_aside);
+            }
             self.follow(plan);
             if is_suspect {
                 self.plan.superseded.clear();
@@ -282,6 +291,9 @@ impl Recovery {
         let ledger = Ledger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
         let attempt = Attempt { recovery: self, session, home, vault, reporter, ledger, choices: Choices::of(vault) };
         let run: BoxFuture<'_, _> = Box::pin(attempt.run());
-        run.await.map_err(failed)
+        run.await.map_err(failed)?;
+        let Some(before) = self.progress.aside_before else { return Ok(()) };
+        self.late_conflicts = self.tally.put_aside.saturating_sub(before);
+        self.write(vault).map_err(|error| failed(FileError::Write(vault.recovery_file(), error)))
     }
 }

@@ -55,7 +55,7 @@ pub use self::local::home::{Home, HomeError, VaultFolder};
 #[doc(hidden)]
 pub use self::local::lineage::{Lineage, Retired, Twin};
 pub use self::local::previews::Preview;
-pub(crate) use self::local::recovery::RecoveryStanding;
+pub(crate) use self::local::recovery::{RecoveryStanding, UnaskedLoss};
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::read::file::{FileReader, FileStream};
@@ -67,6 +67,7 @@ pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
 #[doc(hidden)]
 pub use self::setup::folders::Opener;
+pub(crate) use self::sheet::outdated_sheet;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
 #[doc(hidden)]

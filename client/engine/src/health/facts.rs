@@ -156,7 +156,7 @@ impl Status {
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
-        self.sheet_doubt = session.sheet_doubt();
+        self.sheet_doubt = session::outdated_sheet(session);
         self.waits.extend(session.coding_doubt());
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
     }

@@ -115,6 +115,7 @@ table! {
     Stalled     "stalled"     Careful  6     7         Normal   false  Careful   Some("failed");
     Deleted     "deleted"     None     0     7         Urgent   false  Deleted   None;
     Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
+    Recovered   "recovered"   None     0     30        High     false  Recovered None;
     Room        "room"        None     0     7         High     false  Room      None;
     Thinning    "thinning"    None     0     7         High     false  Thinning  None;
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;

@@ -159,6 +159,9 @@ pub enum Remedy {
     NewKey,
     Leave,
     Recover,
+    RecoverEarlier {
+        backup: String,
+    },
     Retire {
         device: String,
     },
@@ -217,6 +220,9 @@ impl Remedy {
             Self::NewKey => step("new-key", "Give this computer its own key", &["join", "--new-key"]),
             Self::Leave => step("leave", "Take this computer out", &["leave"]),
             Self::Recover => step("recover", "Go on with the recovery", &["recover"]),
+            Self::RecoverEarlier { backup } => {
+                step("recover-earlier", "Bring that one back", &["recover", "--backup", human::short(backup)])
+            }
             Self::Retire { device } => step("retire", "Retire that computer", &["device", "revoke", device]),
             Self::GiveSpace => step("give-space", "Give more space", &["join", "--space", "SIZE"]),
             Self::Undelete { since_ms } => {

@@ -18,11 +18,12 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 13] = [
+const RULES: [(Witness, Rule); 14] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::other_writers),
     (Witness::Computer, computers::succession),
+    (Witness::Computer, computers::recovered),
     (Witness::Computer, upkeep::chores),
     (Witness::Computer, reminders::own),
     (Witness::Nodes, stored::verdict),
@@ -50,7 +51,7 @@ impl Status {
             list.witness = Witness::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
                 .since(retired.since_ms)
-                .advise("What you change here is not backed up.")
+                .advise("What you change here is not backed up. If this computer gives space, let the new one give space first.")
                 .offer(Remedy::Leave);
         }
         list.problems.sort_by_key(|problem| problem.kind);

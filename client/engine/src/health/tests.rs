@@ -109,6 +109,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Stalled => facts.chores.begin(LAST_WEEK),
         Kind::Deleted => guard.large_deletions.push(LargeDeletion::default()),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
+        Kind::Recovered => local.recovery = read(json!({ "ended_ms": NOW, "late_conflicts": 1 })),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
         Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
         Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),

@@ -29,6 +29,7 @@ pub enum Cause {
     Adopted,
     Replaced,
     Unpruned,
+    Recovered,
 }
 
 impl Cause {
@@ -64,6 +65,7 @@ impl Cause {
             Self::Adopted => ("adopted", "old backups will be thinned out"),
             Self::Replaced => ("replaced", "this computer has been replaced"),
             Self::Unpruned => ("unpruned", "old backups are not thinned out"),
+            Self::Recovered => ("recovered", "look at the files that came back"),
         }
     }
 }

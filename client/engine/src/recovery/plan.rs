@@ -12,7 +12,7 @@ use super::places::{Places, below, usual_home};
 use crate::archive::size_of;
 use crate::computers::{LargeLoss, recent_losses};
 use crate::human;
-use crate::session::{Freshness, Session, SessionError, State};
+use crate::session::{Freshness, Session, SessionError, State, UnaskedLoss};
 use crate::vault::setup::Trail;
 
 /// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
@@ -60,6 +60,8 @@ pub struct Plan {
     #[doc(hidden)]
     #[serde(skip)]
     pub losses: Vec<LargeLoss>,
+    #[serde(default)]
+    unasked_loss: Option<UnaskedLoss>,
     pub(super) parts: Vec<Part>,
     /// The parts of earlier plans that this one has replaced.
     #[serde(default)]
@@ -193,6 +195,7 @@ impl Plan {
             is_stolen: false,
             is_chosen: computer.is_chosen,
             losses,
+            unasked_loss: None,
             trail: computer.trail.clone(),
             parts,
             superseded: Vec::new(),
@@ -221,6 +224,9 @@ impl Plan {
     #[doc(hidden)]
     pub fn take_unasked(&mut self) {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
+        let files = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
+        let before = self.losses.first().and_then(|loss| loss.before.clone()).filter(|_| !self.is_chosen);
+        self.unasked_loss = before.map(|before| UnaskedLoss { files, before });
     }
 
     /// Whether a path of a snapshot lies in one of its parts.

@@ -18,6 +18,12 @@ pub(super) fn recovery_sheet(session: &Session) -> Result<RecoverySheet, Session
 }
 
 pub(super) fn sheet_doubt(session: &Session) -> Option<String> {
+    let advice = "If none of them is up, you must know another's address: print a new one with 'potluck vault sheet'";
+    outdated_sheet(session).map(|why| format!("{why}. {advice}"))
+}
+
+/// Why the sheet is out of date, if it is.
+pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     let (named, members) = (session.inner.profile().sheet, session.inner.cluster.members());
     let (ring, table) = (members.ring(), members.view().table);
     let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
@@ -35,11 +41,7 @@ pub(super) fn sheet_doubt(session: &Session) -> Option<String> {
         open => there.iter().filter(is_found).filter(|named| is_open(&named.node)).count() < open.min(2),
     };
     old.then(|| {
-        format!(
-            "the recovery sheet names {found} of the cluster's {} nodes at their current addresses. If none of \
-                 them is up, you must know another's address: print a new one with 'potluck vault sheet'",
-            ring.len()
-        )
+        format!("the recovery sheet names {found} of the cluster's {} nodes at their current addresses", ring.len())
     })
 }
 

@@ -99,6 +99,8 @@ impl Judge {
                 "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
                 // One reminder follows.
                 "shrunk" => within(8, self.loss_seen_on),
+                // A recovery names the losses of the last 30 days.
+                "recovered" => within(31, self.loss_seen_on),
                 "overdue" => self.has_laptop_stopped(),
                 "upkeep" => within(0, self.wrong_clock_on),
                 _ => false,

@@ -7,8 +7,35 @@ use crate::computers::Consent;
 use crate::health::facts::{BY_HAND_MS, Status};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::health::problem::Remedy;
+use crate::human;
+use crate::nightly::DAY_MS;
 
 const LATE: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
+
+/// For so long after its end, a recovery's choices are shown.
+const RECOVERED_MS: u64 = 14 * DAY_MS;
+
+/// What a recovery has decided while nobody was there to ask.
+pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(recovery) = &facts.local.recovery else { return };
+    let Some(ended_ms) = recovery.ended_ms.filter(|ms| facts.true_ms().abs_diff(*ms) < RECOVERED_MS) else { return };
+    let host = &recovery.plan.host;
+    if let Some(loss) = &recovery.plan.unasked_loss {
+        let files = human::count(loss.files, "file");
+        list.add(ProblemKind::Recovered, format!("{host:?} had lost {files} before the backup that came back"))
+            .about(host)
+            .since(ended_ms)
+            .advise("If that was not on purpose, an earlier backup has them.")
+            .offer(Remedy::RecoverEarlier { backup: loss.before.clone() });
+    }
+    if recovery.late_conflicts > 0 {
+        let files = human::count(recovery.late_conflicts, "file");
+        list.add(ProblemKind::Recovered, format!("the last backup of {host:?} has another version of {files}"))
+            .since(ended_ms)
+            .event(recovery.late_conflicts)
+            .advise("Nothing was overwritten: 'potluck recover --yes' names the folder with those versions.");
+    }
+}
 
 pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
     let local = &facts.local;

@@ -52,8 +52,7 @@ fn version(text: &str) -> Option<[u16; 3]> {
 }
 
 pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
-    if let Some(doubt) = &facts.sheet_doubt {
-        let (text, _) = doubt.split_once(". ").unwrap_or((doubt, ""));
+    if let Some(text) = &facts.sheet_doubt {
         list.add(ProblemKind::Sheet, text)
             .advise("If none of them is up, you must know another's address.")
             .offer(Remedy::PrintSheet);

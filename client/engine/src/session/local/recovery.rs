@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use potluck_proto::durable;
-use serde::Deserialize;
+use potluck_proto::id::DeviceId;
+use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
 use crate::vault::gaps::Gaps;
@@ -17,6 +18,27 @@ pub(crate) struct RecoveryStanding {
     pub(crate) gaps: Gaps,
     /// It waits for the last backup of the computer that this one replaces.
     pub(crate) handover: Option<serde::de::IgnoredAny>,
+    pub(crate) plan: PlanStanding,
+    /// Files that a later backup has brought, and whose places were taken. Nobody was watching then.
+    pub(crate) late_conflicts: u64,
+}
+
+/// The same for its plan.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PlanStanding {
+    pub(crate) host: String,
+    devices: Vec<String>,
+    is_stolen: bool,
+    pub(crate) unasked_loss: Option<UnaskedLoss>,
+}
+
+/// The large losses that a backup had suffered, which came back without a question.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct UnaskedLoss {
+    pub(crate) files: u64,
+    /// The id of the last backup before them.
+    pub(crate) before: String,
 }
 
 impl VaultFolder {
@@ -32,6 +54,12 @@ impl VaultFolder {
     pub(crate) fn recovery_standing(&self) -> Option<RecoveryStanding> {
         let bytes = durable::read(&self.recovery_file()).transpose()?;
         Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
+    }
+
+    /// The devices of the computer whose files this one has taken over, unless that was stolen.
+    pub(in crate::session) fn predecessors(&self) -> Vec<DeviceId> {
+        let plan = self.recovery_standing().unwrap_or_default().plan;
+        plan.devices.iter().filter(|_| !plan.is_stolen).flat_map(|id| id.parse()).collect()
     }
 
     /// The files that the recovery has ended without.

@@ -141,7 +141,12 @@ impl Writer {
             let Some(index) = self.upload.index().cloned() else { return Ok(()) };
             let (base, session) = (&self.base, &self.session);
             let (listed, _) = session.snapshots_that_are_listed(base).await?;
-            let trusted = listed.iter().filter(|it| it.by.is_none() || session.trusts(it) || session.inherits(it));
+            let table = session.cluster().members().table();
+            let mut predecessors = session.folder().predecessors();
+            predecessors.retain(|device| !table.distrusts(session.vault_id(), *device));
+            let trusted = listed.iter().filter(|it| {
+                it.by.is_none_or(|by| predecessors.contains(&by)) || session.trusts(it) || session.inherits(it)
+            });
             let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
             let basis = base.sweep.map_or(Basis::Unknown, Basis::Needed);
             let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
