@@ -42,7 +42,7 @@ pub(crate) use self::error::{MachineError, Obstacle};
 pub(crate) use self::os::power;
 
 /// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
-const OWN_NODE: &str = ".node";
+pub(crate) const OWN_NODE: &str = ".node";
 
 /// The page sets this variable for the commands that it starts. They ask the desktop for rights, and not sudo.
 pub(crate) const FOR_PAGE: &str = "POTLUCK_FOR_PAGE";

@@ -6,6 +6,7 @@ macro_rules! say {
 }
 
 mod about;
+mod club;
 mod consent;
 mod disks;
 mod doctor;
@@ -34,6 +35,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_proto::clocks;
+use potluck_proto::club::Change;
 use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::invite::Invitation;
@@ -120,7 +122,7 @@ pub enum NodeCommand {
     Confirm(trust::ConfirmArgs),
     /// Remove a node from the cluster permanently, and list those that it has admitted (on the founding node)
     Evict(StateArgs),
-    /// Declare a node and its data lost (on the founding node)
+    /// Declare a node and its data lost (on the founding node, or on the other machine of two)
     Lost(StateArgs),
     /// List the cluster's vaults with their quotas and their usage on this node, or end a vault
     Vaults(vaults::VaultsArgs),
@@ -128,6 +130,8 @@ pub enum NodeCommand {
     Quota(vaults::QuotaArgs),
     /// Let each member take only what it brings, or lift that (on the founding node)
     Shares(shares::SharesArgs),
+    /// Show what more safety or more room would cost the members, or choose (on the founding node)
+    Scheme(club::SchemeArgs),
     /// Send a notice when a member's backups have stopped, as a dead machine cannot
     Watch(watch::WatchArgs),
     /// Show the 24 words of the cluster key (on the founding node)
@@ -206,6 +210,9 @@ pub struct LeaveArgs {
     /// Call off a leave that has not ended yet: the node stays, and gets its shards back
     #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
     cancel: bool,
+    /// 'potluck leave' has shown the consequences already
+    #[arg(long, hide = true)]
+    foreseen: bool,
 }
 
 /// Options of `evict` and `lost`.
@@ -270,6 +277,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Quota(args) => vaults::set_quota(args).await,
         NodeCommand::Watch(args) => watch::run(args).await,
         NodeCommand::Shares(args) => shares::run(args).await,
+        NodeCommand::Scheme(args) => club::scheme(args).await,
         NodeCommand::RestoreKey(args) => key::restore(&args.own.data).await,
         NodeCommand::Fsck(args) => Ok(tokio::task::spawn_blocking(move || fsck::fsck(&args)).await?),
         NodeCommand::Store(store::StoreCommand::Stats(args)) => {
@@ -644,8 +652,11 @@ fn looked_after(status: &wire::StatusReply) -> String {
 }
 
 async fn declare_lost(args: &StateArgs) -> anyhow::Result<(NodeId, String)> {
-    let operator = Operator::connect(&args.own.data)?;
+    let mut operator = Operator::connect(&args.own.data)?;
     let node = operator.find(&args.node).await?;
+    // The survivor of two needs no words.
+    operator.is_key_locked &= operator.members().await?.partner(operator.peer.key.into()) != Some(node);
+    club::show_first(&operator, "Without that machine", Change::Retire(node)).await;
     let state = admin::State { node: Bytes::copy_from_slice(node.as_bytes()) };
     Ok((node, operator.admin(admin::Kind::Lost(state)).await?.text))
 }

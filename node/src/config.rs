@@ -397,7 +397,10 @@ impl Config {
             return Err(invalid("listen", format!("{} is a multicast address", self.listen)));
         }
         if self.capacity == Some(0) {
-            return Err(invalid("capacity", "a node that offers nothing cannot be in the ring".into()));
+            return Err(invalid(
+                "capacity",
+                "a node that offers nothing cannot be in the ring: 'potluck leave' takes it out".into(),
+            ));
         }
         if self.background_budget < BUDGET_MIN {
             return Err(invalid("background_budget", format!("must be at least {} a second", ByteSize(BUDGET_MIN))));

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use potluck_proto::clocks::Stamp;
 use potluck_proto::durable;
-use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
 use prost::Message;
 use rand::rngs::StdRng;
@@ -266,6 +266,12 @@ impl Core {
         let mut held = self.store.held(stripe);
         held.iter_mut().for_each(|held| held.complete = held.complete || self.inventory.lists(held.vault, stripe));
         held
+    }
+
+    /// The bytes of a vault's shards here that count in its share or quota.
+    pub(crate) fn charged(&self, vault: &VaultId) -> u64 {
+        let uncharged = self.shares.uncharged.lock().of(vault);
+        self.store.owned(vault).saturating_sub(uncharged)
     }
 
     /// Time since this start.

@@ -25,16 +25,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::cert::VaultCert;
+use potluck_proto::club::Club;
 use potluck_proto::ending::Ending;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{Aged, MemberRecord, MemberTable, Merged, SignedRecord, Standing, Statement};
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::{Present, Ring};
+use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Peer;
 use potluck_proto::vote::Vote;
-use potluck_proto::whereabouts::{Habits, Whereabouts};
+use potluck_proto::whereabouts::{Habits, SchemeVote, Whereabouts};
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
@@ -70,14 +72,37 @@ pub struct View {
     pub up: BTreeMap<NodeId, Instant>,
     /// The nodes that are up: those on the ring, and the others.
     present: OnceLock<(Present, Vec<NodeId>)>,
-    aged: Arc<Aged>,
+    pub(crate) aged: Arc<Aged>,
+    /// See [`View::club`]; the same for all views of one table and its vetted machines.
+    club: Arc<OnceLock<Club>>,
 }
 
 impl View {
     /// The view of `me` on a table and its ring.
     pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
         let (digest, table) = (table.digest(), Arc::new(table.clone()));
-        Self { me, table, digest, marks: Arc::default(), ring, up, present: OnceLock::new(), aged: Arc::default() }
+        Self {
+            me,
+            table,
+            digest,
+            marks: Arc::default(),
+            ring,
+            up,
+            present: OnceLock::new(),
+            aged: Arc::default(),
+            club: Arc::default(),
+        }
+    }
+
+    /// The club, with the scheme that is in force.
+    pub(crate) fn club(&self) -> &Club {
+        self.club.get_or_init(|| Club::of(&self.table, &self.aged))
+    }
+
+    /// Whether a stripe with so many separate holders lacks only a third copy that the club does not keep. A club of
+    /// two names one in advance. Repair adds it where a node has room, but does not miss it.
+    pub(crate) fn does_without_third_copy(&self, scheme: Scheme, holders: usize) -> bool {
+        (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.club().is_recorded() && self.club().scheme().n() == 2
     }
 
     /// Whether a machine is no longer new, so that a shard is safe with it.
@@ -226,6 +251,7 @@ pub struct Membership {
     pub outside: Outside,
     /// The peers' clocks.
     pub clocks: Clocks,
+    knows_ages: watch::Sender<bool>,
     view: watch::Sender<Arc<View>>,
 }
 
@@ -268,6 +294,7 @@ impl Membership {
             key_also_at,
             outside,
             clocks: Clocks::default(),
+            knows_ages: watch::Sender::new(false),
             view,
         })
     }
@@ -314,14 +341,28 @@ impl Membership {
         self.tell_with(said, Habits::default())
     }
 
-    /// As [`Membership::tell`], with this node's habits.
-    pub(crate) fn tell_with(&self, said: Whereabouts, habits: Habits) -> bool {
+    /// As [`Membership::tell`], with this node's habits. Its vote on the scheme stays.
+    pub(crate) fn tell_with(&self, said: Whereabouts, mut habits: Habits) -> bool {
         self.change(|own| {
-            let old = own.whereabouts(&self.me);
-            let number = old.map_or(1, |old| old.number.saturating_add(1));
-            old.is_none_or(|old| old.said != said || old.habits != habits)
-                && own.add_whereabouts(said.sign_with(habits, own.cluster(), number, &self.key))
+            habits.vote = own.whereabouts(&self.me).and_then(|old| old.habits.vote);
+            self.sign_whereabouts(own, said, habits)
         })
+    }
+
+    /// Publishes this node's vote on the club's scheme, once it has whereabouts. Returns whether that changed.
+    pub(crate) fn vote_on_scheme(&self, vote: Option<SchemeVote>) -> bool {
+        self.change(|own| {
+            let Some(mut old) = own.whereabouts(&self.me).cloned() else { return false };
+            old.habits.vote = vote;
+            self.sign_whereabouts(own, old.said, old.habits)
+        })
+    }
+
+    fn sign_whereabouts(&self, own: &mut MemberTable, said: Whereabouts, habits: Habits) -> bool {
+        let old = own.whereabouts(&self.me);
+        let number = old.map_or(1, |old| old.number.saturating_add(1));
+        old.is_none_or(|old| old.said != said || old.habits != habits)
+            && own.add_whereabouts(said.sign_with(habits, own.cluster(), number, &self.key))
     }
 
     /// Adds a vote. Returns whether it is new.
@@ -482,10 +523,17 @@ impl Membership {
             let aged = Arc::new(aged);
             let is_news = aged != view.aged;
             if is_news {
-                *view = Arc::new(View { aged, ..(**view).clone() });
+                *view = Arc::new(View { aged, club: Arc::default(), ..(**view).clone() });
             }
             is_news
         });
+        self.knows_ages.send_replace(true);
+    }
+
+    /// Returns once [`Membership::set_aged`] has been called.
+    pub(crate) async fn ages_are_known(&self) {
+        // This cannot fail, since `self` owns the sender.
+        let _ = self.knows_ages.subscribe().wait_for(|knows| *knows).await;
     }
 
     /// Changes the table and, if `change` says that it did, publishes a new view.

@@ -32,7 +32,7 @@ use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::shift;
 use crate::store::StoreError;
-use crate::upkeep::{self, checkpoint, endings, history, losses, shares, silence, sweeping, trash, vetting};
+use crate::upkeep::{self, checkpoint, endings, history, losses, shares, silence, sweeping, trash, vetting, voting};
 use crate::vaults::heads::Heads;
 
 // At their released paths too.
@@ -188,6 +188,7 @@ impl Node {
         spawn(sweeping::run(core.clone(), stopping.clone()).boxed());
         spawn(history::run(core.clone(), stopping.clone()).boxed());
         spawn(vetting::run(core.clone(), stopping.clone()).boxed());
+        spawn(voting::run(core.clone(), stopping.clone()).boxed());
         spawn(silence::run(core.clone(), stopping.clone()).boxed());
         spawn(endings::run(core.clone(), stopping.clone()).boxed());
         spawn(activity::follow::run(core.clone(), stopping.clone()).boxed());

@@ -104,7 +104,7 @@ async fn answer(
             let owner = owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?;
             reply::Kind::Parcel(admission::parcel(core, owner.vault(), call).await?)
         }
-        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call)?),
+        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call).await?),
         Kind::Members(call) => {
             let node = match &caller.role {
                 Role::Node(cert) => Some(cert.node()),
@@ -154,7 +154,7 @@ async fn answer(
         }
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
-            let bytes = core.store.owned(&wire::id("vault", &call.vault)?);
+            let bytes = core.charged(&wire::id("vault", &call.vault)?);
             reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: core.books() })
         }
         Kind::LastBackups(call) => {

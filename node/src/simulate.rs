@@ -17,10 +17,13 @@ pub use self::rare::Rare;
 pub use self::report::{Day, Report, Times};
 pub use self::trace::{TRACE_LIMIT, Trace, TraceError};
 
+/// Up to so many nodes, a dead one is replaced only after 30 days. A larger cluster has nodes to rebuild on.
+const CLUB: usize = 14;
+
 /// The parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// Number of nodes. Each one that dies is replaced. A trace brings its own nodes.
+    /// Number of nodes. Each one that dies is replaced, in a club after 30 days. A trace brings its own nodes.
     pub nodes: usize,
     /// Number of zones; 0 gives each node its own.
     pub zones: usize,

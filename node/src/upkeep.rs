@@ -13,6 +13,7 @@ pub(crate) mod silence;
 pub(crate) mod sweeping;
 pub mod trash;
 pub(crate) mod vetting;
+pub(crate) mod voting;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +22,6 @@ use std::time::Duration;
 use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::VaultId;
-use potluck_proto::planner::Planner;
 use potluck_proto::short::Reason;
 use potluck_proto::wire;
 use tokio::sync::watch;
@@ -229,7 +229,7 @@ pub(crate) fn show(core: &Core, status: &wire::StatusReply) {
         core.metrics.heads.with(state).set(i64::try_from(count).unwrap_or(i64::MAX));
     }
     let view = core.membership.view();
-    core.metrics.few_zones.set(view.ring.has_few_zones(Planner::of(&view.table).scheme()).into());
+    core.metrics.few_zones.set(view.ring.has_few_zones(view.club().scheme()).into());
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let (suspect, excluded) = (status.suspect.len() as u64, status.excluded.len() as u64);
     core.metrics.peers.with(PeerTrust::Suspect).set(gauge(suspect));

@@ -13,6 +13,7 @@ use crate::id::{ClusterId, NodeId, VaultId};
 use crate::key::Context;
 use crate::mandate::Mandate;
 use crate::signed::{check, signed_part};
+use crate::stripe::Scheme;
 use crate::text::clip;
 
 const VERSION: u16 = 1;
@@ -27,6 +28,8 @@ pub enum Ruling {
     Belongs(VaultId, Owner),
     /// Another machine has joined in place of this one, as of its record with this generation.
     Replaced(NodeId, u64),
+    /// The scheme that a person has chosen for a club of so many machines. Only the cluster's key says this.
+    Scheme(Scheme, u16),
 }
 
 /// The member that a vault belongs to.
@@ -42,6 +45,7 @@ pub struct Owner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Shares,
+    Scheme,
     Vault(VaultId),
     Node(NodeId),
 }
@@ -50,6 +54,7 @@ impl Ruling {
     pub(crate) fn subject(&self) -> Subject {
         match self {
             Self::Shares(_) => Subject::Shares,
+            Self::Scheme(..) => Subject::Scheme,
             Self::Belongs(vault, _) => Subject::Vault(*vault),
             Self::Replaced(node, _) => Subject::Node(*node),
         }
@@ -78,6 +83,7 @@ impl Decree {
                 encoder.u8(2).raw(vault.as_bytes()).raw(&node).bytes(clip(zone, ZONE_LIMIT).as_bytes())
             }
             Ruling::Replaced(node, generation) => encoder.u8(3).raw(node.as_bytes()).u64(*generation),
+            Ruling::Scheme(scheme, machines) => encoder.u8(4).u8(scheme.k() as u8).u8(scheme.m() as u8).u16(*machines),
         };
         issuer.seal(encoder, Context::Decree)
     }
@@ -95,11 +101,16 @@ impl Decree {
                 Ruling::Belongs(vault, Owner { zone, node: (node.0 != [0; 32]).then_some(node) })
             }
             3 => Ruling::Replaced(decoder.id("node")?, decoder.u64("generation")?),
+            4 => {
+                let scheme = Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into());
+                let scheme = scheme.map_err(|_| DecodeError::Invalid { field: "scheme", why: "out of range" })?;
+                Ruling::Scheme(scheme, decoder.u16("machines")?)
+            }
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a decree" }),
         };
         let (mandate, signer) = chain(decoder, cluster)?;
-        if mandate.is_some() && ruling.subject() == Subject::Shares {
-            return Err(DecodeError::Invalid { field: "mandate", why: "no delegate switches shares" });
+        if mandate.is_some() && matches!(ruling.subject(), Subject::Shares | Subject::Scheme) {
+            return Err(DecodeError::Invalid { field: "mandate", why: "no delegate decides for the whole club" });
         }
         check(bytes, Context::Decree, signer, "decree")?;
         Ok(Self { cluster, number, ruling, mandate, bytes: Bytes::copy_from_slice(bytes) })

@@ -9,6 +9,8 @@ pub mod buffers;
 pub mod cert;
 pub mod charter;
 pub mod clocks;
+#[doc(hidden)]
+pub mod club;
 pub mod codec;
 pub mod decree;
 pub mod durable;

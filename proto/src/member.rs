@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
+pub(crate) use self::decrees::SchemeChoice;
 pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::charter::Charter;
@@ -644,6 +645,16 @@ impl MemberTable {
     /// The nodes on the ring.
     pub fn members(&self) -> impl Iterator<Item = &SignedRecord> {
         self.records().filter(|record| self.standing(&record.node()) == Some(Standing::Member))
+    }
+
+    /// The other member, if there are two and `node` is one of them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partner(&self, node: NodeId) -> Option<NodeId> {
+        match Vec::from_iter(self.members().take(3).map(SignedRecord::node))[..] {
+            [one, other] | [other, one] if one == node => Some(other),
+            _ => None,
+        }
     }
 
     /// The ring of all members that are not leaving. A leaving node's shards thus become surplus and move away.

@@ -1,8 +1,8 @@
-//! Chooses the scheme for new data from the machines' capacities, zones and uptime.
+//! Proposes schemes from the machines' capacities, zones and uptime. The module `club` decides which is in force.
 //!
-//! It is a pure function of the member table, so every writer, `status` and the page agree. It goes by what machines
-//! offer, not by what is free, so the scheme does not change as disks fill. client/manual/schemes.md has its results.
+//! It goes by what machines offer, not by what is free. client/manual/schemes.md has its results.
 
+mod goal;
 mod odds;
 mod room;
 #[cfg(test)]
@@ -11,10 +11,12 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use self::odds::REPLACEMENT;
 pub use self::odds::{HOME_UPLINK, Odds};
 pub(crate) use self::room::for_shards;
 pub use self::room::{Room, free_on, room_for_shards};
-use crate::member::MemberTable;
+use crate::member::{MemberTable, SignedRecord};
 use crate::scheme::ASSUMED_UPTIME;
 use crate::stripe::Scheme;
 
@@ -50,6 +52,14 @@ pub struct Machine {
     pub uptime: f64,
 }
 
+impl Machine {
+    pub(crate) fn of(table: &MemberTable, record: &SignedRecord) -> Self {
+        let percent = table.whereabouts(&record.node()).and_then(|signed| signed.habits.uptime_percent);
+        let uptime = percent.map_or(ASSUMED_UPTIME, |percent| f64::from(percent) / 100.0);
+        Self { capacity: record.weight(), zone: record.cert.zone().into(), uptime }
+    }
+}
+
 /// The machines that new data is spread over.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Planner {
@@ -73,11 +83,7 @@ impl Planner {
     /// Plans for the nodes of a table's ring. A node that has not measured its uptime has [`ASSUMED_UPTIME`].
     #[must_use]
     pub fn of(table: &MemberTable) -> Self {
-        Self::new(table.members().filter(|record| !record.leaving).map(|record| {
-            let percent = table.whereabouts(&record.node()).and_then(|signed| signed.habits.uptime_percent);
-            let uptime = percent.map_or(ASSUMED_UPTIME, |percent| f64::from(percent) / 100.0);
-            Machine { capacity: record.weight(), zone: record.cert.zone().into(), uptime }
-        }))
+        Self::new(table.members().filter(|record| !record.leaving).map(|record| Machine::of(table, record)))
     }
 
     /// Plans for equal machines, each in a zone of its own.
@@ -93,7 +99,7 @@ impl Planner {
         if self.machines.is_empty() { ASSUMED_UPTIME } else { sum / self.machines.len() as f64 }
     }
 
-    /// The scheme for new data. It takes some milliseconds for a large cluster.
+    /// The scheme of a cluster that records none: a large one, or one with older nodes. It takes some milliseconds.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
         // A good month says little about the years that data lasts, and the chance of a loss needs this width too.
@@ -108,9 +114,7 @@ impl Planner {
     /// The schemes that survive two losses, narrowest first; none if the disks allow only fewer. At least half of a
     /// stripe is parity, or a put would need nearly all machines.
     fn candidates(&self) -> Vec<Scheme> {
-        let second = self.machines.get(1).map_or(0, |machine| machine.capacity);
-        let counted = self.machines.iter().filter(|machine| machine.capacity >= second / TINY).count();
-        if counted < 4 && self.room(copies(3)) as f64 * THIRD_COPY <= self.room(copies(2)) as f64 {
+        if self.not_tiny() < 4 && self.room(copies(3)) as f64 * THIRD_COPY <= self.room(copies(2)) as f64 {
             return Vec::new();
         }
         let widths = 3..=self.machines.len().min(N_LIMIT);
@@ -120,9 +124,18 @@ impl Planner {
         all.filter(|scheme| scheme.k() > 1 || Some(self.room(*scheme)) > coded).collect()
     }
 
+    fn not_tiny(&self) -> usize {
+        let second = self.machines.get(1).map_or(0, |machine| machine.capacity);
+        self.machines.iter().filter(|machine| machine.capacity >= second / TINY).count()
+    }
+
+    fn room_by_zones(&self, scheme: Scheme) -> f64 {
+        self.room_beyond_a_zone(scheme).max(self.room(scheme) as f64 * WORTH_IN_ONE_ZONE)
+    }
+
     /// A scheme's room, less what its unreadable times cost.
     fn worth(&self, scheme: Scheme) -> f64 {
-        let room = self.room_beyond_a_zone(scheme).max(self.room(scheme) as f64 * WORTH_IN_ONE_ZONE);
+        let room = self.room_by_zones(scheme);
         let readable = self.odds(scheme).readable.min(1.0 - UNREADABLE_ENOUGH);
         // The second factor tells 99 % from 99.9 %, and the first 40 % from 80 %.
         room * readable.powi(2) * (1.0 - readable).powf(-READABILITY_WEIGHT)
@@ -157,7 +170,7 @@ impl Planner {
 }
 
 #[expect(clippy::expect_used, reason = "callers ask for one to three copies")]
-fn copies(count: usize) -> Scheme {
+pub(crate) fn copies(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
@@ -178,15 +191,16 @@ pub fn losses_survived(scheme: Scheme, nodes: usize) -> usize {
 /// Orders schemes, the weakest first: by the losses survived, then by the machines that a read needs.
 #[must_use]
 pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
-    (losses_survived(scheme, nodes), Reverse(scheme.k()), Reverse(scheme.n()))
+    // A third copy counts on two machines too, as repair adds it when the next one joins.
+    (losses_survived(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
 }
 
-/// Whether data of an `old` scheme gains enough from the `new` one to be uploaded again unasked: it would survive half
-/// as many losses again. A cluster that grows from one machine to twelve does that four times. Data that is wider
-/// than the ring and has one shard to spare also gains, as repair could do nothing for it.
+/// Whether data of an `old` scheme gains enough from the `new` one to be uploaded again unasked: it would survive 50 %
+/// more losses. Coded data that is wider than the ring and has one shard to spare also gains, as repair could do
+/// nothing for it.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
-    let fits_again = old.n() > nodes && new.n() <= nodes;
+    let fits_again = old.k() > 1 && old.n() > nodes && new.n() <= nodes;
     let (old, new) = (losses_survived(old, nodes), losses_survived(new, nodes));
     (new > old && 2 * new >= 3 * old) || (fits_again && old == 1 && new >= 1)
 }

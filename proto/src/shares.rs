@@ -5,7 +5,6 @@
 //! figures are bytes of shards.
 
 mod disks;
-mod prospect;
 #[cfg(test)]
 mod tests;
 
@@ -13,13 +12,13 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+pub(crate) use self::disks::Disk;
 pub use self::disks::Disks;
-#[doc(hidden)]
-pub use self::prospect::Prospect;
 use crate::id::{Digest, NodeId, VaultId};
 use crate::member::MemberTable;
 use crate::verdict::{VAULTS_LIMIT, long_mark};
 use crate::wire::Books;
+use crate::wire::books::Earned;
 
 /// The part of its usable space that a machine earns before the others have seen how it serves.
 pub const CREDIT: f64 = 2.0 / 3.0;
@@ -28,13 +27,19 @@ pub const CREDIT: f64 = 2.0 / 3.0;
 pub const BOOKS_READ: usize = 64;
 
 /// The shares together come to at most this part of the room. Only the rest is lent, so no loan takes from a share.
-const PROMISED: f64 = 0.8;
+pub(crate) const PROMISED: f64 = 0.8;
 
 /// Nothing is lent once this part of the room is taken.
 const LENT_UNTIL: f64 = 0.5;
 
 /// A member hears so many days ahead that it will reach its limit.
 const WARNING_DAYS: f64 = 31.0;
+
+/// If all data is spread evenly, what lies beside the room is divided by size.
+const EVEN_WEIGHT: f64 = 0.001;
+
+/// An emptied vault takes fewer bytes than this.
+const REMAINS: u64 = 256 << 10;
 
 /// What one member gives and takes. A vault with a quota, or without a member, has an account of its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -67,23 +72,100 @@ pub fn member_mark(zone: &str) -> u64 {
     Digest::of(zone.as_bytes()).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// An account while it is worked out.
-#[derive(Default)]
-struct Draft {
-    account: Account,
-    /// What its machines can hold and what they have earned, if a share limits it.
-    claim: Option<(f64, f64)>,
-    daily: f64,
+/// An account before its limits are worked out.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Draft {
+    pub(crate) account: Account,
+    /// The zone of its member's machines.
+    pub(crate) zone: Option<String>,
+    pub(crate) has_share: bool,
+    /// One of its vaults has not been ended.
+    pub(crate) is_active: bool,
+    /// What the other members say that its machines have earned.
+    pub(crate) earned: Option<f64>,
+    /// The same without what only counts because a share falls slowly.
+    pub(crate) earning: Option<f64>,
+    pub(crate) daily: f64,
+    /// What it takes on each node that has said so.
+    pub(crate) spread: BTreeMap<NodeId, u64>,
 }
 
-impl Draft {
-    fn taken(&self) -> f64 {
-        self.account.taken_bytes as f64
-    }
+/// What an account asks of the room.
+struct Claim {
+    is_limited: bool,
+    usable: f64,
+    earnable: f64,
+    earned: f64,
+    /// The part of what it takes that uses the room.
+    charged: f64,
+}
 
-    fn earned(&self) -> f64 {
-        self.claim.map_or(0.0, |(_, earned)| earned)
-    }
+fn claims(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Claim> {
+    let contributions = disks.contributions();
+    let taken: f64 = drafts.iter().map(|draft| draft.account.taken_bytes as f64).sum();
+    // What lies beside the room is theirs whose data is spread least evenly.
+    let uneven = |draft: &Draft| disks.uneven(&draft.spread) + EVEN_WEIGHT * draft.account.taken_bytes as f64;
+    let beside = disks.beside_room(taken, held) / drafts.iter().map(uneven).sum::<f64>().max(1.0);
+    // A member that has all the machines takes from nobody.
+    let has_rivals = |zone: &str| contributions.iter().any(|(other, it)| *other != zone && it.given > 0);
+    let claim = |draft: &Draft| {
+        let zone = draft.zone.as_deref().filter(|zone| draft.has_share && (has_rivals(zone) || disks.awaits_friends()));
+        let own =
+            zone.filter(|_| draft.is_active).and_then(|zone| contributions.get(zone).copied()).unwrap_or_default();
+        Claim {
+            is_limited: zone.is_some(),
+            usable: disks.part * own.usable,
+            earnable: disks.part * own.earnable,
+            earned: disks.part * draft.earned.unwrap_or(CREDIT * own.usable).min(own.earnable),
+            charged: (draft.account.taken_bytes as f64 - beside * uneven(draft)).max(0.0),
+        }
+    };
+    let mut claims = Vec::from_iter(drafts.iter().map(claim));
+    // Those who have earned the most give way first, so that a newcomer keeps its credit.
+    let trimmed = |claim: &Claim, most: f64| claim.earned.min(most * claim.earnable);
+    let promised = PROMISED * disks.part * disks.room() as f64;
+    let most = largest(1.0, |most| claims.iter().map(|it| trimmed(it, most)).sum::<f64>() <= promised).max(CREDIT);
+    claims.iter_mut().for_each(|claim| claim.earned = trimmed(claim, most));
+    claims
+}
+
+/// The accounts of these drafts, in their order. `held` is what some of the nodes hold.
+pub(crate) fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Account> {
+    let claims = claims(disks, drafts, held);
+    let sum = |figure: &dyn Fn(&Claim) -> f64| claims.iter().map(figure).sum::<f64>();
+    let room = disks.room() as f64;
+    let shared = disks.part * room;
+    let set_aside = (PROMISED * shared).min(sum(&|it| it.usable.max(it.earned)));
+    // What is stored stays. If some have more than was ever lent, as after a machine has gone, all shares give way.
+    let fits = |scale: f64| sum(&|it| it.charged.max(scale * it.earned)) <= room;
+    let scale = largest((set_aside / sum(&|it| it.earned).max(1.0)).min(1.0), fits);
+    // A founder may fill half of its own machine. The other half is for the first friend.
+    let lendable = if disks.awaits_friends() { room } else { shared };
+    let unlent = lendable - set_aside - sum(&|it| (it.charged - scale * it.earned).max(0.0));
+    let to_half = LENT_UNTIL * lendable - sum(&|it| it.charged);
+    let contributions = disks.contributions();
+    let account = |(draft, claim): (&Draft, &Claim)| {
+        let mut account = draft.account.clone();
+        let taken = account.taken_bytes as f64;
+        account.given_bytes = draft.zone.as_deref().and_then(|zone| contributions.get(zone)).map_or(0, |it| it.given);
+        if claim.is_limited {
+            let share = scale * claim.earned;
+            let borrowing = (claim.charged + to_half).min(claim.charged.max(share) + unlent);
+            account.share_bytes = Some(share as u64);
+            account.allowed_bytes = Some((share.max(borrowing) + (taken - claim.charged)) as u64);
+        }
+        let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / draft.daily);
+        let is_near = |days: &f64| draft.daily > 0.0 && (0.0..WARNING_DAYS).contains(days);
+        account.days_left = days.filter(is_near).map(|days| days.ceil() as u64);
+        account
+    };
+    drafts.iter().zip(&claims).map(account).collect()
+}
+
+/// What each of these nodes holds.
+pub(crate) fn held(books: &[(NodeId, &Books)]) -> BTreeMap<NodeId, u64> {
+    let sum = |books: &Books| books.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
+    books.iter().map(|(node, books)| (*node, sum(books))).collect()
 }
 
 impl Shares {
@@ -93,31 +175,18 @@ impl Shares {
         if !table.has_shares() || books.is_empty() {
             return Self::default();
         }
-        let (drafts, room) = (drafts(table, disks, &books), disks.room() as f64);
-        let sum = |figure: &dyn Fn(&Draft) -> f64| drafts.iter().map(figure).sum::<f64>();
-        let set_aside = (PROMISED * room).min(sum(&|it| it.claim.map_or(0.0, |(usable, earned)| usable.max(earned))));
-        let held = |books: &Books| books.taken.iter().map(|entry| entry.bytes).fold(0, u64::saturating_add);
-        let beside = disks.beside_room(sum(&Draft::taken), &books.iter().map(|(node, it)| (*node, held(it))).collect());
-        // What is stored stays. If some have more than was ever lent, as after a machine has gone, all shares give way.
-        let fits = |scale: f64| sum(&|it| it.taken().max(scale * it.earned())) <= room + beside;
-        let scale = largest((set_aside / sum(&Draft::earned).max(1.0)).min(1.0), fits);
-        let unlent = room - set_aside - sum(&|it| (it.taken() - scale * it.earned()).max(0.0));
-        let to_half = LENT_UNTIL * room - sum(&Draft::taken);
-        let settle = |draft: Draft| {
-            let (taken, share) = (draft.taken(), scale * draft.earned());
-            let Draft { mut account, claim, daily } = draft;
-            if claim.is_some() {
-                let borrowing = (taken + to_half).min(taken.max(share) + unlent);
-                (account.share_bytes, account.allowed_bytes) = (Some(share as u64), Some(share.max(borrowing) as u64));
-            }
-            let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / daily);
-            account.days_left =
-                days.filter(|days| daily > 0.0 && (0.0..WARNING_DAYS).contains(days)).map(|days| days.ceil() as u64);
-            account
-        };
-        let mut accounts: Vec<Account> = drafts.into_iter().map(settle).collect();
+        let mut accounts = settle(disks, &drafts(table, disks, &books), &held(&books));
         accounts.sort_by(|left, right| left.name.cmp(&right.name));
         Self(accounts)
+    }
+
+    /// For lists: without the members who have left and store next to nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_departed(mut self, table: &MemberTable, own: Option<VaultId>) -> Self {
+        let has_left = |vault: &VaultId| Some(*vault) != own && table.has_departed(vault);
+        self.0.retain(|account| account.taken_bytes > REMAINS || !account.vaults.iter().all(has_left));
+        self
     }
 
     /// All accounts.
@@ -143,29 +212,31 @@ fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
     low
 }
 
-fn drafts(table: &MemberTable, disks: &Disks, books: &[(NodeId, &Books)]) -> Vec<Draft> {
-    // By member: the bytes offered, and the part that is usable.
-    let mut machines: BTreeMap<&str, (u64, f64)> = BTreeMap::new();
-    for record in table.members().filter(|record| !record.leaving) {
-        let (given, usable) = machines.entry(record.cert.zone()).or_default();
-        (*given, *usable) = (given.saturating_add(record.weight()), *usable + disks.usable(&record.node()) as f64);
-    }
-    let (taken, earned) = (taken(disks, books), earned(table, books));
+pub(crate) fn drafts(table: &MemberTable, disks: &Disks, books: &[(NodeId, &Books)]) -> Vec<Draft> {
+    let mut taken = taken(disks, books);
+    let earning = earned(table, books, |entry| entry.bytes.saturating_sub(entry.raised));
+    let earned = earned(table, books, |entry| entry.bytes);
     let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), Draft> = BTreeMap::new();
     for cert in table.vaults() {
         let (vault, zone) = (cert.vault(), table.owner(&cert.vault()).map(|owner| owner.zone.as_str()));
         let draft = drafts.entry((zone, (!table.has_share(&vault)).then_some(vault))).or_insert_with(|| {
-            let (given_bytes, usable) = zone.and_then(|zone| machines.get(zone)).copied().unwrap_or_default();
-            // A member that has all the machines takes from nobody.
-            let sharer = zone.filter(|zone| table.has_share(&vault) && machines.keys().any(|other| other != zone));
-            let earned =
-                |zone| earned.get(&member_mark(zone)).map_or(CREDIT * usable, |it| disks.room().min(*it) as f64);
             let name = table.owner_name(&vault).map_or_else(|| vault.short(), String::from);
             let allowed_bytes = Some(cert.quota()).filter(|quota| *quota > 0);
-            let account = Account { name, given_bytes, allowed_bytes, ..Account::default() };
-            Draft { account, claim: sharer.map(|zone| (usable, earned(zone))), daily: 0.0 }
+            Draft {
+                account: Account { name, allowed_bytes, ..Account::default() },
+                zone: zone.map(String::from),
+                has_share: table.has_share(&vault),
+                earned: zone.and_then(|zone| earned.get(&member_mark(zone))).map(|bytes| *bytes as f64),
+                earning: zone.and_then(|zone| earning.get(&member_mark(zone))).map(|bytes| *bytes as f64),
+                ..Draft::default()
+            }
         });
-        let (bytes, daily) = taken.get(&long_mark(&vault)).copied().unwrap_or_default();
+        draft.is_active |= !table.ends(&vault);
+        let Taken { bytes, daily, by_node } = taken.remove(&long_mark(&vault)).unwrap_or_default();
+        for (node, (bytes, _)) in by_node {
+            let sum = draft.spread.entry(node).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
         draft.account.vaults.push(vault);
         draft.account.taken_bytes = draft.account.taken_bytes.saturating_add(bytes);
         draft.daily += daily;
@@ -173,8 +244,15 @@ fn drafts(table: &MemberTable, disks: &Disks, books: &[(NodeId, &Books)]) -> Vec
     drafts.into_values().collect()
 }
 
-/// What each vault takes on all nodes, and its daily growth.
-fn taken(disks: &Disks, books: &[(NodeId, &Books)]) -> BTreeMap<u64, (u64, f64)> {
+/// What a vault takes, and its daily growth: on all nodes, and on each that has said so.
+#[derive(Default)]
+struct Taken {
+    bytes: u64,
+    daily: f64,
+    by_node: BTreeMap<NodeId, (u64, i64)>,
+}
+
+fn taken(disks: &Disks, books: &[(NodeId, &Books)]) -> BTreeMap<u64, Taken> {
     let mut told: BTreeMap<u64, BTreeMap<NodeId, (u64, i64)>> = BTreeMap::new();
     for (node, books) in books {
         for entry in books.taken.iter().take(VAULTS_LIMIT) {
@@ -186,18 +264,18 @@ fn taken(disks: &Disks, books: &[(NodeId, &Books)]) -> BTreeMap<u64, (u64, f64)>
             disks.sum(&Vec::from_iter(books.iter().map(|(node, _)| (*node, told.get(node).map_or(0, figure)))))
         };
         let (grown, shrunk) = (sum(|it| it.1.max(0).unsigned_abs()), sum(|it| it.1.min(0).unsigned_abs()));
-        (sum(|it| it.0), grown as f64 - shrunk as f64)
+        Taken { bytes: sum(|it| it.0), daily: grown as f64 - shrunk as f64, by_node: told }
     };
     told.into_iter().map(|(vault, told)| (vault, sums(told))).collect()
 }
 
 /// What each member has earned: the median of what the other members' nodes say.
-fn earned(table: &MemberTable, books: &[(NodeId, &Books)]) -> BTreeMap<u64, u64> {
+fn earned(table: &MemberTable, books: &[(NodeId, &Books)], figure: fn(&Earned) -> u64) -> BTreeMap<u64, u64> {
     let mut told: BTreeMap<u64, BTreeMap<NodeId, u64>> = BTreeMap::new();
     for (node, books) in books {
         let own = table.record(node).map(|record| member_mark(record.cert.zone()));
         for entry in books.earned.iter().take(VAULTS_LIMIT).filter(|entry| Some(entry.member) != own) {
-            told.entry(entry.member).or_default().insert(*node, entry.bytes);
+            told.entry(entry.member).or_default().insert(*node, figure(entry));
         }
     }
     let median = |told: BTreeMap<NodeId, u64>| {

@@ -7,11 +7,12 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use crate::encoding::{DecodeError, Encoder};
+use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::name::NodeName;
 use crate::signed::{check, seal, signed_part};
+use crate::stripe::Scheme;
 pub use crate::wire::reach::Way;
 
 /// Newest format version.
@@ -53,6 +54,40 @@ pub struct Habits {
     pub takes_help: bool,
     /// It keeps to the delay in a vault's charter.
     pub delays: bool,
+    /// Its vote on the club's scheme.
+    #[doc(hidden)]
+    pub vote: Option<SchemeVote>,
+}
+
+/// The scheme that a node holds the club to have, and the room that its member was promised.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SchemeVote {
+    pub(crate) scheme: Scheme,
+    /// The number of machines that a smaller club keeps room for, or 0.
+    pub(crate) awaited: u8,
+    /// The number of the person's choice that it follows on, or 0.
+    pub(crate) choice: u64,
+    /// Bytes of files that were promised, and the bytes that the node gave for that.
+    pub(crate) promised: u64,
+    pub(crate) given: u64,
+}
+
+impl SchemeVote {
+    fn encode(self, encoder: &mut Encoder) {
+        encoder.u8(self.scheme.k() as u8).u8(self.scheme.m() as u8).u8(self.awaited);
+        encoder.u64(self.choice).u64(self.promised).u64(self.given);
+    }
+
+    fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
+        Some(Self {
+            scheme: Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?,
+            awaited: decoder.u8("awaited").ok().filter(|machines| *machines <= 3)?,
+            choice: decoder.u64("choice").ok()?,
+            promised: decoder.u64("promised").ok()?,
+            given: decoder.u64("given").ok()?,
+        })
+    }
 }
 
 /// [`Whereabouts`] with their exact bytes and a checked signature.
@@ -86,11 +121,16 @@ impl Whereabouts {
             flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3 | u8::from(habits.delays) << 4;
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
-        if self.name.is_some() || habits.uptime_percent.is_some() {
+        // A later field needs all before it. An uptime above 100 is none.
+        let uptime = habits.uptime_percent.or(habits.vote.map(|_| u8::MAX));
+        if self.name.is_some() || uptime.is_some() {
             encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
         }
-        if let Some(percent) = habits.uptime_percent {
+        if let Some(percent) = uptime {
             encoder.u8(percent);
+        }
+        if let Some(vote) = habits.vote {
+            vote.encode(&mut encoder);
         }
         SignedWhereabouts { said: self, habits, number, cluster, node, bytes: seal(encoder, Context::Whereabouts, key) }
     }
@@ -124,6 +164,7 @@ impl SignedWhereabouts {
                 helps: flags & 4 != 0,
                 takes_help: flags & 8 != 0,
                 delays: flags & 16 != 0,
+                vote: SchemeVote::decode(&mut decoder),
             },
             number,
             cluster,

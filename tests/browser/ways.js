@@ -139,6 +139,8 @@ const stories = {
     await screen("Which folders", "name");
     await page.getByLabel("Your name").fill("Ann");
     await go();
+    await screen("Until a friend joins", "alone");
+    await go();
     await screen("How much space", "first-space");
     await page.getByLabel("How much do you give").fill("1 GB");
     await go();
@@ -151,7 +153,7 @@ const stories = {
     await says(page, "sheet", place);
     await copiesPaper("Print this sheet", "sheet");
     await copiesPaper("Print the club’s key", "key");
-    await arrives(8);
+    await arrives(9);
   },
   async joins([token, folder]) {
     await way("I have an invitation");

@@ -32,7 +32,8 @@ readme() {
     # Without systemd, the commands install nothing.
     mount -t tmpfs run /run
     house bob
-    ends 0 typing ann 'your name' Ann "${usual[@]}" "$@" "${sheet[@]}" "${sheet[@]}" -- potluck found
+    ends 0 typing ann 'your name' Ann "${usual[@]:0:2}" 'until then' '' "${usual[@]:2}" "$@" \
+        "${sheet[@]}" "${sheet[@]}" -- potluck found
     [ ! -e ann/keys/.node/cluster.key ]
     says "$(outside ann):4701"
     ends 0 typing ann -- potluck invite bob

@@ -180,7 +180,9 @@ case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
     eventually counts ann 3
     ends 0 night
     says 'survives the loss of any 2 nodes'
-    says '== backup .*, vault recode'
+    # Repair brings the third copy.
+    never_says recode
+    eventually eval "as ann potluck status | grep 'Any two machines may fail'"
     joins dan 4814
     eventually counts ann 4
     # A smaller file would lie in the list of files, which is stored as whole copies.

@@ -89,6 +89,8 @@ case_an_undelete_that_comes_too_late_alarms_nobody() {
 
 case_a_put_goes_on_at_once_when_two_of_five_have_just_died() {
     vault 5
+    potluck node scheme 2+3 --data node1
+    eventually eval "potluck vault scheme | grep -F 2+3"
     potluck put -q f/a first
     kill -9 "$(<node4.pid)" "$(<node5.pid)"
     ends 0 timeout 60 potluck put f/a second

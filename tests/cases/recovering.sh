@@ -92,7 +92,7 @@ case_a_new_member_sees_what_space_brings_and_may_give_none() {
     ends 0 at dan potluck join --yes --time 4:30
     says 'every night at 04:30'
     ends 2 at dan potluck join --yes --space 1GB
-    says 'give the token'
+    says 'needs an invitation'
     ends 0 at dan potluck join "$(at ann potluck invite dan)" --yes --space 1GB --no-backup
     eventually eval "at ann potluck node status | grep '3 up of 3'"
 }

@@ -90,7 +90,11 @@ case_full_disks_are_called_so_and_a_prune_helps() {
     start 1 --capacity 60MiB
     eventually sees 1 1
     head -c 100M /dev/urandom >f/b
+    echo letter >f/c
     ends 5 potluck backup f
+    says 'cluster has no room for 1 file.*the rest is stored'
+    same "$(potluck dump latest "$here/f/c")" letter
+    ends 5 potluck put f/b film
     says 'disks are full.*earlier backups are safe.*potluck prune'
     plain_words
     ends 0 potluck prune

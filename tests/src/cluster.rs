@@ -22,7 +22,7 @@ use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::invite::InviteToken;
+use potluck_proto::invite::{Invitation, InviteToken};
 use potluck_proto::node_folder::CLUSTER_KEY;
 use potluck_proto::transport::{Executor, Limits, Peer};
 use potluck_proto::wire::{self, admin, reply, request};
@@ -177,7 +177,7 @@ impl SimCluster {
     /// Adds a node, which does not run yet. Returns its number.
     pub async fn admit(&mut self, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
         let token = self.invite(false).await?;
-        self.admit_with(token, zone, router).await
+        self.admit_with(Invitation::Single(token), zone, router).await
     }
 
     /// As [`Self::admit`], in place of the absent node `former`.
@@ -195,7 +195,12 @@ impl SimCluster {
         self.operate(admin::Kind::Shares(admin::Shares { on: true })).await.map(drop)
     }
 
-    async fn admit_with(&mut self, token: InviteToken, zone: usize, router: Option<Ports>) -> anyhow::Result<usize> {
+    pub(crate) async fn admit_with(
+        &mut self,
+        token: Invitation,
+        zone: usize,
+        router: Option<Ports>,
+    ) -> anyhow::Result<usize> {
         let number = self.slots.len();
         let data = self.new_folder()?;
         let ip = self.new_ip();
@@ -203,7 +208,7 @@ impl SimCluster {
             self.put_behind_router(ip, ports);
         }
         let mut rng = self.rng(number as u64 + 1);
-        let cert = join(&data, &token, &format!("zone-{zone}"), &self.bind(ip), &mut rng).await?;
+        let cert = join(&data, token, &format!("zone-{zone}"), &self.bind(ip), &mut rng).await?;
         let disk = self.new_disk();
         self.slots.push(Slot::new(data, ip, disk, cert.node())?);
         Ok(number)
@@ -491,9 +496,19 @@ impl SimCluster {
         self.operate_at(0, kind).await
     }
 
-    async fn operate_at(&mut self, number: usize, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
+    pub(crate) async fn operate_at(&mut self, number: usize, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
+        self.operate_with_paper(number, number, kind).await
+    }
+
+    /// One call at a node, with the paper of the node `holder`. Only the founder has one.
+    pub(crate) async fn operate_with_paper(
+        &mut self,
+        number: usize,
+        holder: usize,
+        kind: admin::Kind,
+    ) -> anyhow::Result<wire::AdminReply> {
         let founder = &self.slots[number];
-        let cluster_key = std::fs::read(founder.folder.join(PAPER)).unwrap_or_default().into();
+        let cluster_key = std::fs::read(self.slots[holder].folder.join(PAPER)).unwrap_or_default().into();
         let (key, cert) = identity::operator(&founder.folder)?;
         let peer = Peer { key: cert.node().into(), addresses: vec![SocketAddr::new(founder.ip, PORT)] };
         let ip = self.new_ip();

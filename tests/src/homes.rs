@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use potluck::session::Session;
 use potluck::vault::keyfile::Protection;
 use potluck_node::config::{HttpAddress, Settings};
+use potluck_proto::wire::admin;
 use tokio::time::Instant;
 
 use crate::cluster::{Device, SimCluster};
@@ -63,6 +64,14 @@ impl Homes {
         let homes = Self { cluster, session };
         (0..count).for_each(|number| homes.set_uplink(number, UPLINK));
         Ok(homes)
+    }
+
+    /// Chooses the club's scheme.
+    pub async fn choose(&mut self, k: u32, m: u32) -> Result<()> {
+        self.cluster.operate_at(0, admin::Kind::Scheme(admin::Scheme { k, m })).await?;
+        self.cluster.settled(Duration::from_secs(60)).await?;
+        self.session.cluster().refresh().await?;
+        Ok(())
     }
 
     /// Sets a home's uplink, in bytes per second. Its router queues 100 ms.

@@ -26,7 +26,7 @@ pub use self::record::{Failure, News, Record};
 pub use self::report::RunReport;
 pub use self::schedule::{Circumstances, Hold, Next};
 pub use self::settings::{Hours, Settings, masked};
-pub use self::spreading::{awaits_friends, nightly_vault, to_spread};
+pub use self::spreading::{awaits_friends, nightly_vault, to_spread, waits_for_first_friend};
 pub use self::step::{Done, Ending, StepId, StepKind};
 use crate::session::{SessionError, VaultFolder};
 

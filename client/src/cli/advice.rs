@@ -25,7 +25,7 @@ fn after_task(error: &TaskError) -> String {
         TaskError::UnknownId(_) => ": 'potluck snapshots' lists them, 'potluck undelete' the forgotten ones".into(),
         TaskError::AmbiguousId(_) => ": give more digits".into(),
         TaskError::KeepsNothing { .. } => ". Add --keep-last 1, or name the snapshots by their ids".into(),
-        TaskError::Behind => ". If the nodes are gone for good, add --accept-loss".into(),
+        TaskError::Behind => ". If the nodes are gone for good, run 'potluck prune --accept-loss'".into(),
         TaskError::LostState { absent, is_partial, .. } => format!(". {}", lost_state_advice(*absent, *is_partial)),
         TaskError::LossPassed => ", run the same command again".into(),
         TaskError::Losses { accept, absent } => format!(
@@ -128,6 +128,7 @@ fn after_obstacle(obstacle: &Obstacle) -> String {
     match obstacle {
         Obstacle::Stopped => ": start it first".into(),
         Obstacle::Alone | Obstacle::CutOff => String::new(),
+        Obstacle::OnlyWayIn => ": first let a member open a port, as 'potluck node doctor' there says".into(),
         Obstacle::Needed { up, all, .. } => {
             let wait = if up == all { "" } else { "wait for the machines that are away, or " };
             format!(". To leave safely, {wait}have another machine invited")

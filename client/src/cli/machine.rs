@@ -52,6 +52,18 @@ fn tell_shut_out_later(screen: &Screen, name: &str, why: anyhow::Error) {
     ));
 }
 
+fn tell_of_retired_machine(screen: &Screen, result: Result<String, crate::session::SessionError>) {
+    screen.warn(match result {
+        Ok(label) => format!(
+            "{label} counts as lost, so backups go on with one machine and no spare copy. To give space again, ask your \
+             friend for an invitation"
+        ),
+        Err(why) => format!(
+            "nobody can back up until the lost machine is retired ({why}): ask your friend to run 'potluck node lost NAME'"
+        ),
+    });
+}
+
 fn tell_of_no_spare_copy(screen: &Screen, spreads: bool) {
     let cure = match spreads {
         true => "The first nightly backup after a friend has joined spreads them",
@@ -130,6 +142,8 @@ impl Listener for Context<'_> {
             Notice::NotLocked(why) => screen.warn(format!("this machine has the words until 'potluck vault lock' succeeds ({why})")),
             Notice::Met(Ok(said)) => _ = screen.remark(said.trim()),
             Notice::Met(Err(why)) => screen.warn(why),
+            Notice::MachineRetired(result) => tell_of_retired_machine(screen, result),
+            Notice::Foreseen(text) => _ = screen.remark(text),
             Notice::CameBack(Ok(None)) => {}
             Notice::CameBack(Ok(Some(former))) => {
                 let _ = screen.remark(format!("This machine takes the place of {former}, which counts as lost until it runs again."));

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::agent::Settings;
+use potluck_engine::nightly::waits_for_first_friend;
 use potluck_node::cli::About;
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
@@ -188,7 +189,9 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
 async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
     let (screen, Arrived { join, joined, recovers, locked_out, .. }) = (context.screen, arrived);
     let mut code = ExitCode::Success;
-    if let Some(profile) = joined.profile.clone().filter(|_| waits && !recovers) {
+    if waits_for_first_friend(&join.vault) {
+        screen.remark("\nYour backups begin when the first friend has joined.")?;
+    } else if let Some(profile) = joined.profile.clone().filter(|_| waits && !recovers) {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
         code = Box::pin(run_by_hand(&profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
     }

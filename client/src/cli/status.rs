@@ -209,7 +209,9 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
         table.fact("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
     }
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
+    let borrows = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
     let (room, limit) = match status.room_by_quota().filter(|room| *room <= reports.room()) {
+        Some(room) if borrows => (room, ", by your share and what you can borrow now".into()),
         Some(room) => (room, if has_share { ", by your share" } else { ", by this vault's quota" }.into()),
         None => {
             let limit = reports.room_limit().map(|limit| format!("; {}", human::name(limit.as_bytes())));
@@ -220,7 +222,10 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
-    let rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
+    let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
+    if reports.odds.replacement_ms > 0 {
+        rebuilt += &format!(", with {} until somebody brings a new machine", days(reports.odds.replacement_ms));
+    }
     let reread = reports.odds.scrub_ms.map(|ms| format!("; each disk is reread within {}", days(ms)));
     if reports.overview.members.len() > 1 {
         table.fact("they assume", rebuilt + &reread.unwrap_or_default());

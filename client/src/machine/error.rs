@@ -71,6 +71,8 @@ pub(crate) enum MachineError {
     Joined,
     #[error("this machine is in no cluster yet")]
     NotInvited,
+    #[error("giving space needs an invitation: ask for one, and run 'potluck join TOKEN'")]
+    SpaceWithoutInvitation,
     #[error("this machine has a node but no vault yet")]
     NoVaultYet,
     #[error("this machine's node is in {}", human::path(.0))]
@@ -113,6 +115,8 @@ pub(crate) enum Obstacle {
     Alone,
     #[error("the node reaches no other machine")]
     CutOff,
+    #[error("no other machine of the club can be reached from outside")]
+    OnlyWayIn,
     /// The node's own dry run says `why`, while `up` of `all` members answer.
     #[error("the others' data would be less safe without this machine. {why}")]
     Needed { why: String, up: u64, all: u64 },
@@ -137,6 +141,7 @@ impl MachineError {
             | Self::VaultOfOtherCluster(_)
             | Self::Joined
             | Self::NotInvited
+            | Self::SpaceWithoutInvitation
             | Self::NoVaultYet => ExitCode::Usage,
             Self::NoNode | Self::NoBackupBefore | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
             Self::CannotLeave(_) => ExitCode::Unavailable,

@@ -78,6 +78,10 @@ pub(crate) enum Notice<'a> {
     Met(Result<String, MachineError>),
     /// The inviter was told that this is a vault's new machine. The former one with this label counts as lost.
     CameBack(Result<Option<String>, SessionError>),
+    /// The lost machine of a club of two, by its label.
+    MachineRetired(Result<String, SessionError>),
+    /// What a change will do to the club, under a title.
+    Foreseen(String),
     /// The file system of this `folder` has no modes. It `has_keys`, or only shards.
     NoModes { folder: &'a Path, has_keys: bool },
     /// The unused half of the token could not be voided.

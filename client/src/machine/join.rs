@@ -21,7 +21,7 @@ use super::node::OwnNode;
 use super::os::service;
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
-use crate::session::{ListedSnapshot, Session, SessionError, VaultFolder, latest};
+use crate::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest};
 use crate::tasks::waiting;
 use crate::vault::keyfile::{Cost, Protection};
 use crate::vault::sheet::RecoverySheet;
@@ -54,6 +54,8 @@ pub(crate) struct JoinOptions {
     pub(crate) locking: Locking,
     /// What the nightly backup leaves out, such as the files with the sheet and the passphrase.
     pub(crate) secrets: Vec<PathBuf>,
+    /// The nightly backups begin when the club has a second machine.
+    pub(crate) awaits_friend: bool,
 }
 
 /// Whether a run takes the words off this machine.
@@ -244,6 +246,10 @@ impl<'a> Join<'a> {
             _ => None,
         };
         // The answers outlast a Ctrl-C at the sheet.
+        Choices::change(&self.vault, |it| {
+            it.awaits_friend = (it.awaits_friend || options.awaits_friend) && options.disks.is_empty()
+        })
+        .map_err(step("cannot save a choice"))?;
         nightly.keep(
             folders,
             &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat(),
@@ -261,7 +267,7 @@ impl<'a> Join<'a> {
                 self.lock(&session, options).await?;
             }
             note_sheet_shown(&self.vault)?;
-            if session.scheme().m() == 0 {
+            if session.scheme().m() == 0 && !options.awaits_friend {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
             // A computer that its agent is about to lock needs no device for the night.

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::agent::OwnAgent;
 use super::error::{MachineError, Obstacle};
-use super::host::{Host, Occasion, Passphrase, refuse_sudo};
+use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
 use super::node::OwnNode;
 use super::retiring::Retiring;
@@ -72,8 +72,14 @@ impl<'a> Leave<'a> {
     /// Fails unless the node can become empty, as a leave that stalls weakens the others' data. With `force`, the node
     /// will only be stopped.
     pub(crate) fn check(&self, force: bool) -> Result<CheckedLeave<'_>, MachineError> {
+        let is_among_others = |about: &&About| !about.leaves && about.members.is_some_and(|(_, all)| all > 1);
+        let foreseen = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.foresee(0));
+        if let Some(consequences) = &foreseen {
+            self.host.listener.tell(Notice::Foreseen(format!("Without this machine:\n{consequences}")));
+        }
+        let shuts_club_in = foreseen.is_some_and(|it| it.loses_way_in);
         let about = self.about.as_ref().filter(|_| !force);
-        match about.and_then(|about| self.obstacle(about)) {
+        match about.and_then(|about| self.obstacle(about).or(shuts_club_in.then_some(Obstacle::OnlyWayIn))) {
             Some(obstacle) => Err(MachineError::CannotLeave(obstacle)),
             None => Ok(CheckedLeave { leave: self, empties: about.is_some() }),
         }
@@ -86,7 +92,8 @@ impl<'a> Leave<'a> {
             Some((_, ..=1)) => Obstacle::Alone,
             Some((1, _)) => Obstacle::CutOff,
             Some((up, all)) => {
-                Obstacle::Needed { why: self.node.run("leave", &["--dry-run".into()], "").err()?.to_string(), up, all }
+                let dry_run = self.node.run("leave", &["--dry-run".into(), "--foreseen".into()], "");
+                Obstacle::Needed { why: dry_run.err()?.to_string(), up, all }
             }
         })
     }

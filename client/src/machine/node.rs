@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use potluck_node::cli::About;
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::shelves;
+use potluck_proto::club::Consequences;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text::same_name;
 use potluck_proto::{durable, os};
@@ -170,6 +171,15 @@ impl<'a> OwnNode<'a> {
 
     fn ask_about(&self, flags: &[String]) -> Result<Option<About>, MachineError> {
         serde_json::from_str(&self.run("about", flags, "")?).map_err(step("the node's answer cannot be read"))
+    }
+
+    /// What would follow if the running node gave so many bytes, or left with 0. A failure is only a notice.
+    pub(super) fn foresee(&self, giving: u64) -> Option<Consequences> {
+        let read = |text: String| serde_json::from_str(&text).map_err(step("the node's answer cannot be read"));
+        let foreseen = self.run("about", &[format!("--giving={giving}")], "").and_then(read);
+        foreseen
+            .map_err(|why| self.listener.tell(Notice::Doubt(format!("the consequences cannot be shown: {why}"))))
+            .ok()
     }
 
     /// Makes a token that admits a friend's node and vault.
@@ -342,7 +352,7 @@ impl<'a> OwnNode<'a> {
 
     /// Hands all shards to other nodes. The node's command writes its `progress` there.
     pub(super) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
-        let ended = self.command("leave")?.stdout(Stdio::null()).stderr(progress).status();
+        let ended = self.command("leave")?.arg("--foreseen").stdout(Stdio::null()).stderr(progress).status();
         if ended.map_err(step("cannot start a process"))?.success() { Ok(()) } else { Err(MachineError::NotLeft) }
     }
 

@@ -312,7 +312,7 @@ fn choose<G: Guide>(
     join: &Join<'_>,
     answers: &mut Answers,
 ) -> Result<JoinOptions, G::Error> {
-    let disks: Vec<PathBuf> = wishes.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
+    let mut disks: Vec<PathBuf> = wishes.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
     let is_nameless = join.founds() || answers.club.as_ref().is_some_and(|club| club.zone.is_empty());
     let is_named = wishes.settings.iter().any(|(flag, _)| *flag == "name");
     let given = wishes.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
@@ -324,13 +324,15 @@ fn choose<G: Guide>(
         folders::refuse_to_end_list(&join.vault)?;
     }
     let folders = folders::with_targets(join.host(), asker, folders)?;
+    let awaits_friend = space::when_alone(asker, join, &folders, &mut disks)?;
     let space = match wishes.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
-        Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::NotInvited.into()),
+        Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::SpaceWithoutInvitation.into()),
         Some(space) => space,
         None if !join.may_have_node() => ByteSize(0),
         None => space::choose(asker, join, (&disks, &folders, &skipped), answers)?,
     };
+    space::show_change(asker, join, space)?;
     let locking = locking(asker, wishes, join)?;
     let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.found) {
         (_, Some(found)) => found.passphrase.clone(),
@@ -341,7 +343,7 @@ fn choose<G: Guide>(
     settings.extend(answers.name.clone().map(|name| ("zone", name)));
     settings.extend(door::port_mapping(asker, join, wishes)?);
     let (time, secrets) = (wishes.time, [&wishes.secrets[..], &skipped].concat());
-    Ok(JoinOptions { space, disks, settings, folders, time, passphrase, locking, secrets })
+    Ok(JoinOptions { space, disks, settings, folders, time, passphrase, locking, secrets, awaits_friend })
 }
 
 /// A person's name, as the other members see it.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use potluck_proto::club::Change;
 use potluck_proto::durable;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::{MemberTable, Standing};
@@ -31,6 +32,9 @@ pub struct AboutArgs {
     /// Wait until the node runs, reaches another member, and has heard from the router
     #[arg(long)]
     wait: bool,
+    /// Print instead what would follow if the running node gave so many bytes, or left with 0
+    #[arg(long, value_name = "BYTES")]
+    giving: Option<u64>,
 }
 
 /// The node in a data folder.
@@ -88,8 +92,25 @@ async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
     answers
 }
 
+async fn foresee(data: &Path, capacity: u64) -> anyhow::Result<u8> {
+    let operator = Operator::connect(data)?;
+    let node = NodeId::from(operator.peer.key);
+    let (table, club) = super::club::survey(&operator).await?;
+    operator.close().await;
+    let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
+    let change = match capacity.min(limit.unwrap_or(u64::MAX)) {
+        0 => Change::Leave(node),
+        capacity => Change::Resize { node, capacity },
+    };
+    say!("{}", serde_json::to_string(&club.foresee(&[change]))?);
+    Ok(DONE)
+}
+
 /// Prints an [`About`], or `null` if the folder holds no node.
-pub(super) async fn about(AboutArgs { own: Own { data }, wait }: AboutArgs) -> anyhow::Result<u8> {
+pub(super) async fn about(AboutArgs { own: Own { data }, wait, giving }: AboutArgs) -> anyhow::Result<u8> {
+    if let Some(capacity) = giving {
+        return foresee(&data, capacity).await;
+    }
     let Some(cert) = identity::exists(&data)? else {
         say!("null");
         return Ok(DONE);

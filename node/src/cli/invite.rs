@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use potluck_proto::clocks;
+use potluck_proto::club::Change;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
@@ -15,6 +16,7 @@ use potluck_proto::whereabouts::is_global_ipv4;
 use potluck_proto::wire::{self, admin};
 use serde_json::json;
 
+use super::club::show_join;
 use super::{DONE, Operator, Own, StateArgs, Which};
 use crate::config::zone;
 use crate::os::route::is_in_private_network;
@@ -92,9 +94,15 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         valid_for_s: args.valid_for.0.as_secs(),
         replaces: replaces.map(|node| node.0.to_vec()).unwrap_or_default().into(),
     };
+    let name = invite.zone.clone();
     let reply = operator.admin(admin::Kind::Invite(invite)).await?;
     let is_short = reply.token.parse::<ShortToken>().is_ok();
     anyhow::ensure!(is_short == args.both, "the running node is older than this program: restart it");
+    if args.both
+        && let Err(why) = show_join(&operator, &name, replaces.map(Change::Retire)).await
+    {
+        eprintln!("warning: the consequences cannot be shown: {why:#}");
+    }
     if args.json {
         say!("{}", json!({ "token": reply.token }));
     } else {

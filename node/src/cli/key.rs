@@ -58,7 +58,7 @@ fn check(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u8; 32]> {
 
 /// Whether a mandate is too little for this call.
 pub(super) fn is_needed(call: &admin::Kind) -> bool {
-    use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Shares};
+    use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Scheme, Shares};
     matches!(
         call,
         Assign(_)
@@ -70,6 +70,7 @@ pub(super) fn is_needed(call: &admin::Kind) -> bool {
             | Keep(_)
             | Lost(_)
             | Quota(_)
+            | Scheme(_)
             | Shares(_)
     )
 }

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use potluck_proto::club::Change;
 use potluck_proto::wire::{self, admin};
 use tokio::time::Instant;
 
+use super::club::show_first;
 use super::{DONE, LeaveArgs, Operator};
 use crate::identity;
 use potluck_proto::human::rough;
@@ -23,6 +25,9 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         operator.admin(admin::Kind::Stay(admin::Leave {})).await.context("the leave is not called off")?;
         say!("The node stays in the cluster, and gets back the shards that it has given away.");
         return Ok(DONE);
+    }
+    if !args.foreseen && !operator.status().await?.leaving {
+        show_first(&operator, "Without this machine", Change::Leave(operator.peer.key.into())).await;
     }
     if args.dry_run {
         let why = operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text;

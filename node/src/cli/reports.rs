@@ -21,12 +21,17 @@ type Replies = BTreeMap<NodeId, StatusReply>;
 pub fn reports(data: &Path) -> LocalBoxFuture<'_, anyhow::Result<(MemberTable, Replies)>> {
     Box::pin(async move {
         let operator = Operator::connect(data)?;
-        let table = operator.members().await?;
-        let asked = stream::iter(table.members()).map(|record| report(&operator, record.node()));
-        let replies: anyhow::Result<Vec<_>> = asked.buffer_unordered(AT_ONCE).try_collect().await;
+        let gathered = gather(&operator).await;
         operator.close().await;
-        Ok((table, replies?.into_iter().flatten().collect()))
+        gathered
     })
+}
+
+pub(super) async fn gather(operator: &Operator) -> anyhow::Result<(MemberTable, Replies)> {
+    let table = operator.members().await?;
+    let asked = stream::iter(table.members()).map(|record| report(operator, record.node()));
+    let replies: Vec<_> = asked.buffer_unordered(AT_ONCE).try_collect().await?;
+    Ok((table, replies.into_iter().flatten().collect()))
 }
 
 async fn report(operator: &Operator, node: NodeId) -> anyhow::Result<Option<(NodeId, StatusReply)>> {

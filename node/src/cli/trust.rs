@@ -5,14 +5,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_proto::club::Change;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::wire::admin;
 
+use super::club::{agrees, show_first};
 use super::which::Which;
 use super::{DONE, Operator, Own, StateArgs};
-use crate::config::Switch;
 use crate::identity;
 use crate::parts::system_clock;
 
@@ -74,14 +75,10 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
     certs.into_iter().map(|cert| line(cert.vault())).collect()
 }
 
-fn agrees(question: &str) -> bool {
-    eprint!("{question} [y/N] ");
-    io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.parse() == Ok(Switch::On)))
-}
-
 pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
     let (operator, data) = (Operator::connect(&args.own.data)?, &args.own.data);
     let node = operator.find(&args.node).await?;
+    show_first(&operator, "Without that machine", Change::Retire(node)).await;
     let (admitted, vaults) = (guests(&operator, data, node).await?, vaults(&operator.members().await?, node));
     if !admitted.is_empty() {
         let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use potluck_proto::club::Change;
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human::{ByteSize, rough};
 use potluck_proto::id::VaultId;
@@ -12,6 +13,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
+use super::club::show_first;
 use super::{DONE, Operator, Own, Which};
 use crate::config::zone;
 use crate::config::{path, variable};
@@ -190,6 +192,9 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
     let operator = Operator::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let call = admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) };
+    if ends {
+        show_first(&operator, "Without that vault", Change::End(vault)).await;
+    }
     operator.admin(if ends { admin::Kind::End(call) } else { admin::Kind::Keep(call) }).await?;
     let (id, days) = (vault.short(), READ_ONLY.as_secs() / 86_400);
     match ends {

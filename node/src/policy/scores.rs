@@ -42,6 +42,9 @@ pub(crate) const REMEMBERED: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 /// Windows that must be known before absence counts: a week.
 const WINDOWS_MIN: usize = 28;
 
+/// No scheme makes up for machines that are up less than this.
+const LEAST_USUAL_UPTIME: f64 = 1.0 / 3.0;
+
 /// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
 const LOSSES: usize = 2;
 
@@ -202,14 +205,24 @@ impl Scores {
         self.0.lock().get(node).map_or(0.5, Peer::presence)
     }
 
-    /// How much of its space a peer has earned: its uptime, times the part of its audits that it has passed. A
-    /// newcomer has a week on credit. One that `owes_proof` and is never found to hold a shard has that for a month.
-    pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool) -> f64 {
+    /// The mean uptime of the club's machines, with this node's `own` if that is measured.
+    pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
+        let seen = Vec::from_iter(self.0.lock().values().map(Peer::seen).filter(|(there, _)| *there > 0));
+        let sum: f64 = seen.iter().map(|(there, away)| *there as f64 / (there + away) as f64).sum();
+        ((sum + own.unwrap_or(1.0)) / (seen.len() + 1) as f64).max(LEAST_USUAL_UPTIME)
+    }
+
+    /// How much of its space a peer has earned: its uptime against the `usual` one, times the part of its audits that
+    /// it has passed. The scheme's parity pays for the sleep that all share.
+    ///
+    /// A newcomer has a week on credit. One that `owes_proof` and is never found to hold a shard has that for a month.
+    pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
         let peers = self.0.lock();
         let Some(peer) = peers.get(node) else { return CREDIT };
         let ((there, away), audits) = (peer.seen(), peer.passed + peer.failed);
         let unseen = WINDOWS_MIN.saturating_sub(there + away) as f64;
-        let uptime = (there as f64 + CREDIT * unseen) / (there + away).max(WINDOWS_MIN) as f64;
+        let served = (there as f64 / usual).min((there + away) as f64);
+        let uptime = (served + CREDIT * unseen) / (there + away).max(WINDOWS_MIN) as f64;
         match audits > 0.0 {
             // One damaged shard at the first audit must not cost all.
             true => uptime * (peer.passed + FAILURES_MIN) / (audits + FAILURES_MIN),
@@ -337,17 +350,28 @@ mod tests {
     #[test]
     fn an_offer_earns_by_uptime_and_proof() {
         let (scores, [good, sleepy, failing, empty]) = (Scores::default(), [1, 2, 3, 4].map(|id| NodeId([id; 32])));
-        assert_eq!(scores.merit(&good, true), CREDIT);
+        assert_eq!(scores.merit(&good, true, 1.0), CREDIT);
         for window in 0..=WINDOWS as u64 {
             let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
             scores.saw(up, window * WINDOW.as_millis() as u64);
             [good, sleepy, failing].into_iter().for_each(|node| scores.audited(node, node != failing));
         }
         assert_eq!(
-            [good, sleepy, failing, empty].map(|node| (scores.merit(&node, true) * 100.0).round()),
+            [good, sleepy, failing, empty].map(|node| (scores.merit(&node, true, 1.0) * 100.0).round()),
             [100.0, 25.0, 11.0, 0.0]
         );
-        assert_eq!(scores.merit(&empty, false), CREDIT);
+        assert_eq!(scores.merit(&empty, false, 1.0), CREDIT);
+    }
+
+    #[test]
+    fn sleep_that_all_share_costs_nothing() {
+        let scores = Scores::default();
+        let laptops = [1, 2, 3].map(|id| NodeId([id; 32]));
+        for window in 0..=WINDOWS as u64 {
+            scores.saw(laptops.map(|node| (node, window % 5 < 2)), window * WINDOW.as_millis() as u64);
+            scores.audited(laptops[0], true);
+        }
+        assert!(scores.merit(&laptops[0], true, scores.usual_uptime(Some(0.4))) > 0.99);
     }
 
     const PEER: NodeId = NodeId([7; 32]);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::member::Standing;
-use potluck_proto::vote::{Vote, witnesses};
+use potluck_proto::vote::{Vote, WITNESSES, witnesses};
 use tokio::sync::watch;
 
 use crate::core::Core;
@@ -100,8 +100,27 @@ impl Absences {
     }
 }
 
+/// In a small club, a new witness would make the votes on a lost node too few, and bring it back onto the ring.
+fn second_earlier_votes(core: &Core) {
+    let view = core.membership.view();
+    let table = &view.table;
+    let is_newcomer = table.record(&view.me).is_some_and(|record| record.life <= 1);
+    if !is_newcomer || view.ring.len() > WITNESSES + 1 {
+        return;
+    }
+    for record in table.members().filter(|record| record.node() != view.me) {
+        let node = record.node();
+        let earlier = witnesses(&node, table.members().map(|record| record.node()).filter(|by| *by != view.me));
+        if 2 * earlier.iter().filter(|by| table.has_vote(node, **by)).count() > earlier.len() {
+            let key = &core.identity.key;
+            core.membership.vote(Vote::cast(table.cluster(), node, record.generation, key, (core.clock)()));
+        }
+    }
+}
+
 /// Votes on absent nodes until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    second_earlier_votes(&core);
     let lost_after = core.config.lost_after;
     let mut absences = Absences::after(core.scores.absences(), lost_after);
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));

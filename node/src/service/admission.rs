@@ -15,6 +15,7 @@ use potluck_proto::invite::{
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::{MemberTable, SignedRecord, Standing};
 use potluck_proto::transport::{CallError, Caller, Role};
+use potluck_proto::vote::Vote;
 use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
@@ -61,8 +62,8 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
         (None, None) => {
             let message = format!(
                 "node {0} has no right to invite: the node that founded the cluster has, and gives it with \
-                 'potluck node delegate {0}'. If that machine is gone, run 'potluck node restore-key' here, with the \
-                 24 words of the cluster's key",
+                 'potluck node delegate {0}'. If the club was handed over, ask the member who has its key. Or run \
+                 'potluck node restore-key' here, with the 24 words of the cluster's key",
                 node.short()
             );
             Err(wire::Error::new(Code::Forbidden, message))
@@ -77,6 +78,19 @@ async fn is_absent(core: &Core, node: NodeId) -> bool {
     let call = request::Kind::Status(wire::Status::default());
     let is_silence = |error: CallError| error.code().is_none();
     node != view.me && core.endpoint.call(&peer, call, Vec::new(), PROBE_DEADLINE).await.is_err_and(is_silence)
+}
+
+/// Votes that the other machine of two is lost. Only a person may ask for that: by a timer, two machines that cannot
+/// see each other would retire each other.
+pub(super) async fn retire_partner(core: &Arc<Core>, node: NodeId) -> Result<(), wire::Error> {
+    let view = core.membership.view();
+    let record = view.table.record(&node).filter(|_| view.table.partner(view.me) == Some(node));
+    let record = record.ok_or_else(|| wire::Error::new(Code::BadRequest, "that is not the other machine of two"))?;
+    if !is_absent(core, node).await {
+        return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
+    }
+    core.membership.vote(Vote::cast(view.table.cluster(), node, record.generation, &core.identity.key, (core.clock)()));
+    core.blocking(|core| core.membership.persist()).await.map_err(internal)?.map_err(internal)
 }
 
 /// Makes an invite for the operator.
@@ -96,6 +110,7 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
             call.zone = record.cert.zone().into();
         }
     }
+    call.zone = view.table.zone_of(&call.zone).into();
     let mut secret = [0; SECRET_LEN];
     core.rng().fill_bytes(&mut secret);
     let (cluster, now_s) = (view.table.cluster(), (core.clock)() / 1000);
@@ -309,8 +324,10 @@ pub(super) async fn parcel(core: &Arc<Core>, vault: VaultId, call: wire::Parcel)
 }
 
 /// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
-pub(super) fn fetch_vault(
-    core: &Core,
+///
+/// In a club of two, that key also retires its own member's machine.
+pub(super) async fn fetch_vault(
+    core: &Arc<Core>,
     caller: &Caller,
     call: &wire::FetchVault,
 ) -> Result<wire::FetchVaultReply, wire::Error> {
@@ -323,8 +340,17 @@ pub(super) fn fetch_vault(
     let cert = view.table.vault(&vault).ok_or_else(|| {
         wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
     })?;
+    if let Some(lost) = NodeId::from_slice(&call.lost_node) {
+        let is_own = view.table.record(&lost).zip(view.table.owner(&vault)).is_some_and(|(record, owner)| {
+            record.cert.zone() == owner.zone && record.generation == call.lost_generation
+        });
+        if !is_own {
+            return Err(wire::Error::new(Code::Forbidden, "that machine is another member's, or has run since"));
+        }
+        retire_partner(core, lost).await?;
+    }
     Ok(wire::FetchVaultReply {
         vault_cert: cert.as_bytes().clone(),
-        table: Some(view.table.for_newcomer(view.contacts())),
+        table: Some(core.membership.view().table.for_newcomer(view.contacts())),
     })
 }

@@ -15,6 +15,7 @@ use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::Caller;
 use potluck_proto::wire::{self, Code, admin, reply, request};
 
@@ -73,6 +74,7 @@ pub(super) async fn admin(
         }
         Some(admin::Kind::Shares(call)) => switch_shares(core, by, call.on).await,
         Some(admin::Kind::Assign(call)) => assign(core, by, &call).await,
+        Some(admin::Kind::Scheme(call)) => choose_scheme(core, by, call).await,
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
@@ -100,6 +102,10 @@ async fn declare(
     };
     if node == view.me {
         return Err(wire::Error::new(Code::BadRequest, "that is this node itself: use 'leave'"));
+    }
+    if lost && by.0.is_none() && view.table.partner(view.me) == Some(node) {
+        admission::retire_partner(core, node).await?;
+        return Ok(wire::AdminReply { text: "lost".into(), ..Default::default() });
     }
     let verdict = if lost {
         if view.is_up(&node) {
@@ -214,6 +220,21 @@ async fn switch_shares(core: &Arc<Core>, by: Authority<'_>, on: bool) -> Result<
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
+/// Records a person's choice of the club's scheme, once every member can read that.
+async fn choose_scheme(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    call: admin::Scheme,
+) -> Result<wire::AdminReply, wire::Error> {
+    core.membership.informed().await;
+    let view = core.membership.view();
+    let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
+    let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
+    view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
+    core.membership.merge(&view.table.choose_scheme(by.key()?, scheme));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
 /// Says whose a vault is.
 async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
     let (vault, node, view) = (wire::id("vault", &call.vault)?, wire::id("node", &call.node)?, core.membership.view());
@@ -258,7 +279,7 @@ async fn used_by(core: &Arc<Core>, vault: VaultId) -> u64 {
             _ => 0,
         }
     });
-    let here = core.store.owned(&vault);
+    let here = core.charged(&vault);
     answers.buffer_unordered(ASKED_AT_ONCE).fold(here, async |sum, bytes| sum.saturating_add(bytes)).await
 }
 

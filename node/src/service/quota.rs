@@ -39,7 +39,7 @@ fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
     let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
     (quota > 0).then(|| Account {
         part: part_of(quota, view.ring.share(&view.me), header.scheme),
-        owned: core.store.owned(&header.vault),
+        owned: core.charged(&header.vault),
         ground: core.quotas.ground(&header.vault),
     })
 }
@@ -52,7 +52,7 @@ fn account_by_share(core: &Core, header: &SignedHeader, Balance { here, taken, a
         None => (here as f64 * allowed as f64 / taken as f64) as u64,
     };
     let ground = core.quotas.ground(&header.vault);
-    Account { part, owned: core.store.owned(&header.vault), ground }
+    Account { part, owned: core.charged(&header.vault), ground }
 }
 
 /// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.

@@ -157,5 +157,6 @@ fn what_is_rare_is_as_a_large_sample_shows() {
 fn a_stripe_as_wide_as_the_cluster_is_rebuilt_on_newcomers() {
     let churn = random(0.2, DAY / 3, Some(700 * DAY));
     let [_, middle, _] = Model { files: 1, ..model("2+3", 5, churn) }.rare_by(200).unwrap().yearly_loss();
-    assert!(middle > 0.0 && middle < 2e-4, "{middle:e}");
+    // Three of the other four die within 34 days of a death about once in 900 years.
+    assert!(middle > 2e-4 && middle < 5e-3, "{middle:e}");
 }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::planner::REPLACEMENT;
 use potluck_proto::ring::{BYTES_PER_POINT, POINTS_MIN, Present, Ring, RingEntry};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::report::{Day, Report};
-use super::{Churn, Model};
+use super::{CLUB, Churn, Model};
 use crate::policy::grace::{self, Seen};
 use crate::policy::plan::{Condition, Plan, Step, StripeFacts, Surplus, assignment, plan, surplus_by};
 use crate::policy::scores::REMEMBERED;
@@ -40,6 +41,8 @@ enum Event {
     Turn(usize),
     /// A node dies.
     Gone(usize),
+    /// Somebody brings a node in its place.
+    Replace,
     /// A node silently loses its shards.
     Spoil(usize),
     /// Audits expose that loss.
@@ -200,6 +203,7 @@ impl<'a> World<'a> {
         match event {
             Event::Turn(node) => self.turn(node),
             Event::Gone(node) => self.lose(node, false),
+            Event::Replace => self.join(),
             Event::Spoil(node) => self.spoil(node),
             Event::Expose(node) => self.expose(node),
             Event::Look(stripe) => self.look(stripe),
@@ -338,8 +342,12 @@ impl<'a> World<'a> {
         for stripe in self.nodes[number].held.clone() {
             self.judge(stripe);
         }
-        if matches!(self.model.churn, Churn::Random { .. }) {
-            self.join();
+        match self.model.churn {
+            Churn::Random { .. } if self.model.nodes <= CLUB => {
+                self.at(self.now + REPLACEMENT.as_secs(), Event::Replace)
+            }
+            Churn::Random { .. } => self.join(),
+            Churn::Trace(_) => {}
         }
     }
 

@@ -37,16 +37,22 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-async fn round(core: &Core, view: &View) -> BTreeMap<VaultId, Balance> {
-    let (at, own) = (Instant::now(), core.books().map(|books| (view.me, books)));
-    let here: BTreeMap<_, _> =
-        view.table.vaults().map(|cert| (cert.vault(), core.store.owned(&cert.vault()))).collect();
+/// This node's books, and those of the others that answer.
+pub(super) async fn gather(core: &Core, view: &View) -> Vec<(NodeId, Books)> {
+    let own = core.books().map(|books| (view.me, books));
     // Each node asks those that follow it, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
     let answers = join_all(others.take(BOOKS_READ - 1).map(|node| ask(core, view, node))).await;
-    let books = own.iter().chain(answers.iter().flatten()).map(|(node, books)| (*node, books));
+    own.into_iter().chain(answers.into_iter().flatten()).collect()
+}
+
+async fn round(core: &Core, view: &View) -> BTreeMap<VaultId, Balance> {
+    let at = Instant::now();
+    let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), core.charged(&cert.vault()))));
+    let books = gather(core, view).await;
+    let books = books.iter().map(|(node, books)| (*node, books));
     let mut balances = BTreeMap::new();
-    for account in Shares::of(&view.table, &core.shares.disks(view), books).accounts() {
+    for account in Shares::of(&view.table, &view.club().disks(), books).accounts() {
         let Some(allowed) = account.allowed_bytes else { continue };
         for (vault, here) in account.vaults.iter().filter_map(|vault| here.get_key_value(vault)) {
             balances.insert(*vault, Balance { here: *here, taken: account.taken_bytes.max(*here), allowed, at });

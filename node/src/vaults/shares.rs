@@ -6,18 +6,19 @@ pub(crate) mod history;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::id::{Digest, VaultId};
-use potluck_proto::planner::Planner;
-use potluck_proto::shares::Disks;
+use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::history::History;
 use crate::membership::View;
+use crate::store::{Held, VaultTag};
+
+/// No share claims one part in so many of a disk.
+const UNCLAIMED: u64 = 5;
 
 /// The pause between two rounds of asking.
 pub(crate) const PAUSE: Duration = Duration::from_secs(10);
@@ -42,8 +43,8 @@ impl Balance {
 
 pub(crate) struct Bookkeeper {
     pub(crate) history: Mutex<History>,
-    /// For the table with this digest. The planner takes milliseconds.
-    disks: Mutex<Option<(Digest, Arc<Disks>)>>,
+    /// As of the last pass.
+    pub(crate) uncharged: Mutex<Uncharged>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, Balance>>,
     pub(crate) wanted: Notify,
 }
@@ -51,7 +52,7 @@ pub(crate) struct Bookkeeper {
 impl Bookkeeper {
     pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let history = Mutex::new(History::read(folder)?);
-        Ok(Self { history, disks: Mutex::default(), balances: Mutex::default(), wanted: Notify::new() })
+        Ok(Self { history, uncharged: Mutex::default(), balances: Mutex::default(), wanted: Notify::new() })
     }
 
     /// How a vault that is storing here stands, if that is known. This also asks for a new round.
@@ -59,10 +60,35 @@ impl Bookkeeper {
         self.wanted.notify_one();
         self.balances.lock().get(vault).copied()
     }
+}
 
-    pub(crate) fn disks(&self, View { table, digest, .. }: &View) -> Arc<Disks> {
-        let mut known = self.disks.lock();
-        known.take_if(|(of, _)| of != digest);
-        known.get_or_insert_with(|| (*digest, Arc::new(Disks::of(table, Planner::of(table).scheme())))).1.clone()
+/// The bytes here that no member pays for: second copies that the nodes keep for their own reasons, such as vetting,
+/// and a founder's first backups after they have been stored again with parity.
+#[derive(Debug, Default)]
+pub(crate) struct Uncharged {
+    by_vault: BTreeMap<VaultTag, u64>,
+    /// Any member could write data without parity and prune it. So that takes only the room that no share claims.
+    left_for_first_forms: u64,
+}
+
+impl Uncharged {
+    pub(crate) fn new(view: &View) -> Self {
+        let own = view.table.record(&view.me).filter(|_| view.ring.len() > 1);
+        Self { by_vault: BTreeMap::new(), left_for_first_forms: own.map_or(0, |record| record.weight() / UNCLAIMED) }
+    }
+
+    pub(crate) fn add(&mut self, vault: VaultTag, bytes: u64) {
+        *self.by_vault.entry(vault).or_default() += bytes;
+    }
+
+    /// Adds a shard without parity that only its vault's delay keeps.
+    pub(crate) fn add_first_form(&mut self, shard: &Held) {
+        let bytes = self.left_for_first_forms.min(shard.len.into());
+        self.left_for_first_forms -= bytes;
+        self.add(shard.vault, bytes);
+    }
+
+    pub(crate) fn of(&self, vault: &VaultId) -> u64 {
+        self.by_vault.get(&vault.into()).copied().unwrap_or(0)
     }
 }

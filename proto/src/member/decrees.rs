@@ -1,4 +1,4 @@
-//! The decrees of a table: whether shares are on, whose each vault is, and which machines were replaced.
+//! The decrees of a table: whether shares are on, the chosen scheme, whose each vault is, and the replaced machines.
 
 use bytes::Bytes;
 
@@ -8,13 +8,23 @@ use crate::decree::{Decree, Owner, Ruling, Subject};
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::mandate::Mandate;
+use crate::stripe::Scheme;
+use crate::text::same_name;
 use crate::wire;
+
+/// The scheme that a person has last chosen.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SchemeChoice {
+    pub(crate) number: u64,
+    pub(crate) scheme: Scheme,
+    pub(crate) machines: usize,
+}
 
 impl MemberTable {
     pub(super) fn take_decree(&mut self, decree: Decree) -> bool {
         let subject = decree.ruling.subject();
         let is_known = match subject {
-            Subject::Shares => true,
+            Subject::Shares | Subject::Scheme => true,
             Subject::Vault(vault) => self.vaults.contains_key(&vault),
             Subject::Node(node) => self.records.contains_key(&node),
         };
@@ -47,6 +57,20 @@ impl MemberTable {
         own.map(|decree| self.next_decree(cluster.into(), &decree.ruling)).collect()
     }
 
+    /// The entry by which the cluster's key chooses a scheme. It outdates all votes, even if it repeats an earlier one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn choose_scheme(&self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
+        let ruling = Ruling::Scheme(scheme, self.on_ring().count().try_into().unwrap_or(u16::MAX));
+        wire::Table { decrees: vec![self.next_decree(cluster.into(), &ruling)], ..Default::default() }
+    }
+
+    pub(crate) fn scheme_choice(&self) -> Option<SchemeChoice> {
+        let decree = self.decrees.get(&Subject::Scheme)?;
+        let Ruling::Scheme(scheme, machines) = decree.ruling else { return None };
+        Some(SchemeChoice { number: decree.number, scheme, machines: machines.into() })
+    }
+
     /// Whether shares limit the vaults that belong to a member.
     #[must_use]
     pub fn has_shares(&self) -> bool {
@@ -66,6 +90,27 @@ impl MemberTable {
         let is_made_up =
             zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok());
         node.filter(|_| is_made_up).and_then(|node| self.name(&node)).or(Some(zone))
+    }
+
+    /// The zone for another machine of the member with this name. A founder may go by the name of its first machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn zone_of<'a>(&'a self, name: &'a str) -> &'a str {
+        let zone = self.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
+        // Machines name themselves, so only the founder's own name counts.
+        let is_founders = |node: NodeId| self.record(&node).is_some_and(|record| record.cert.capacity_limit() == 0);
+        let named = self.vaults.keys().filter(|vault| self.owner_name(vault).is_some_and(|it| same_name(it, name)));
+        let founder = named.filter_map(|vault| self.owner(vault)).find(|owner| owner.node.is_some_and(is_founders));
+        zone.or(founder.map(|owner| owner.zone.as_str())).unwrap_or(name)
+    }
+
+    /// Whether a vault's member has had a machine, and has none any more.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_departed(&self, vault: &VaultId) -> bool {
+        let has_machine = |zone: &str| self.members().any(|record| record.cert.zone() == zone);
+        let had_machine = |owner: &Owner| owner.node.is_some_and(|node| self.record(&node).is_some());
+        self.owner(vault).is_some_and(|owner| had_machine(owner) && !has_machine(&owner.zone))
     }
 
     /// Whether a share limits this vault. A quota takes its place.

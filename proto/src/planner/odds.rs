@@ -1,5 +1,7 @@
 //! Estimates how often data can be read, and how likely it is to be lost. Machines fail independently here.
 
+use std::time::Duration;
+
 use serde::Serialize;
 
 use super::{Planner, losses_survived};
@@ -23,6 +25,9 @@ const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 /// Repair waits so long for a lost machine. Its work is then taken to last at least a day.
 const WAIT_MS: u64 = 3 * DAY_MS;
 
+/// How long people are taken to need for a new machine. A stripe that is as wide as the club waits for one.
+pub const REPLACEMENT: Duration = Duration::from_millis(30 * DAY_MS);
+
 /// The size of the file whose readability is given, and of the vault whose loss is.
 const FILE: u64 = 1 << 30;
 const VAULT: u64 = 1 << 40;
@@ -37,6 +42,8 @@ pub struct Odds {
     pub yearly_loss: f64,
     /// The milliseconds that this assumes from the loss of a machine until its shards are rebuilt.
     pub rebuild_ms: u64,
+    /// The part of that until somebody brings a machine, as all others have a shard already.
+    pub replacement_ms: u64,
     /// The most milliseconds that a machine takes to read all its shards once, if any has said so. Damage on a disk can
     /// stay unnoticed for that long.
     pub scrub_ms: Option<u64>,
@@ -79,8 +86,10 @@ impl Planner {
     }
 
     pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64) -> Odds {
-        let rebuild_ms = WAIT_MS.saturating_add(work_ms);
-        let lost = Odds { readable: 0.0, yearly_loss: 1.0, rebuild_ms, scrub_ms: None };
+        let has_free_machine = scheme.n() < self.not_tiny();
+        let replacement_ms = if has_free_machine { 0 } else { REPLACEMENT.as_millis() as u64 };
+        let rebuild_ms = (WAIT_MS + replacement_ms).saturating_add(work_ms);
+        let lost = Odds { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };
         let Some(scheme) = self.fitted(scheme) else { return lost };
         let meanwhile = f64::min(LOSSES_A_YEAR * rebuild_ms as f64 / YEAR_MS, 1.0);
         // One of the holders is lost, and m others follow before the repair.

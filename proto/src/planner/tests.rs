@@ -27,7 +27,7 @@ fn unequal(seed: u64) -> Vec<u64> {
 }
 
 #[test]
-fn equal_machines_get_the_schemes_of_the_manual() {
+fn without_a_record_equal_machines_get_the_schemes_of_released_versions() {
     let schemes = (0..=12).chain([16, 20, 30, 300]).map(|count| Planner::of_equals(count, 0.8).scheme().to_string());
     let expected = "1+0 1+0 1+1 1+2 2+2 2+3 2+4 3+4 3+5 4+5 4+6 5+6 5+7 7+8 7+10 7+11 7+11";
     assert_eq!(schemes.collect::<Vec<_>>().join(" "), expected);
@@ -94,11 +94,11 @@ fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
     let (club, scheme) = (Planner::of_equals(4, 0.8), of("2+2"));
     let found = |stored, rates: &[u64]| {
         let odds = club.odds_after(scheme, club.work_ms(scheme, stored, rates.iter().copied()));
-        (odds.rebuild_ms / 86_400_000, (1e-3 / odds.yearly_loss).round())
+        (odds.rebuild_ms / 86_400_000, (1e-1 / odds.yearly_loss).round())
     };
-    assert_eq!(found(1 << 30, &[]), (4, 49.0));
-    assert_eq!(found(4_000_000_000_000, &[0, 0]), (21, 2.0));
-    assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (5, 28.0));
+    assert_eq!(found(1 << 30, &[]), (34, 68.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 0]), (51, 29.0));
+    assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (35, 63.0));
     assert!(club.odds_after(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter())).yearly_loss > 0.9);
 }
 
@@ -113,13 +113,13 @@ fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
 fn a_growing_cluster_does_not_recode_at_every_join() {
     let (mut stored, mut recodes) = (of("1+0"), Vec::new());
     for nodes in 1..=12 {
-        let planned = Planner::of_equals(nodes, 0.8).scheme();
+        let planned = Planner::of_equals(nodes, 0.8).goal();
         if is_worth_recoding(stored, planned, nodes) {
             stored = planned;
             recodes.push(nodes);
         }
     }
-    assert_eq!(recodes, [2, 3, 5, 8]);
+    assert_eq!(recodes, [2, 3, 6, 10]);
     assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
     assert!(is_worth_recoding(of("2+2"), of("1+1"), 3) && !is_worth_recoding(of("3+5"), of("3+4"), 7));
 }

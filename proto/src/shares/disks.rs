@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::id::NodeId;
-use crate::member::MemberTable;
-use crate::planner::{for_shards, room_for_shards};
+use crate::member::{MemberTable, SignedRecord, Standing};
+use crate::planner::{Machine, for_shards, room_for_shards};
 use crate::stripe::Scheme;
 
 /// The bytes of shards that each node of the ring holds once the cluster is full.
@@ -12,20 +12,83 @@ use crate::stripe::Scheme;
 pub struct Disks {
     usable: BTreeMap<NodeId, u64>,
     room: u64,
-    /// What each node could hold if the others matched it.
-    offered: BTreeMap<NodeId, u64>,
+    all: Vec<Disk>,
     shards: usize,
+    /// What the largest disk can hold.
+    most: u64,
+    /// The part of the room that is shared out. The rest is for the copies that the next machines will bring.
+    pub(crate) part: f64,
+}
+
+/// A machine that counts for its member's share.
+#[derive(Debug, Clone)]
+pub(crate) struct Disk {
+    pub(crate) node: NodeId,
+    pub(crate) machine: Machine,
+    /// If not, it is lost, and what it has earned falls slowly.
+    pub(crate) is_on_ring: bool,
+}
+
+impl Disk {
+    /// All but the machines that have left, are leaving or were replaced.
+    pub(crate) fn all(table: &MemberTable) -> Vec<Self> {
+        let disk = |record: &SignedRecord| Self {
+            node: record.node(),
+            machine: Machine::of(table, record),
+            is_on_ring: table.standing(&record.node()) == Some(Standing::Member),
+        };
+        let replaced = Vec::from_iter(table.replaced().map(|(node, _)| node));
+        let all = table.records().filter(|record| !record.left && !record.leaving).map(disk);
+        all.filter(|disk| disk.is_on_ring || !replaced.contains(&disk.node)).collect()
+    }
+
+    /// The bytes of shards that it could hold if the others matched it.
+    pub(crate) fn offered(&self) -> u64 {
+        for_shards(self.machine.capacity)
+    }
+}
+
+/// What the machines of one member give, in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Contribution {
+    pub(crate) given: u64,
+    pub(crate) usable: f64,
+    /// The most that it can have earned. That includes its lost machines.
+    pub(crate) earnable: f64,
 }
 
 impl Disks {
     /// No disk takes more than one shard of each stripe, however large it is.
     #[must_use]
     pub fn of(table: &MemberTable, scheme: Scheme) -> Self {
-        let staying = table.members().filter(|record| !record.leaving);
-        let offered: BTreeMap<_, _> = staying.map(|record| (record.node(), for_shards(record.weight()))).collect();
-        let most = room_for_shards(offered.values().copied().collect(), 1, scheme.n());
-        let usable: BTreeMap<_, _> = offered.iter().map(|(node, bytes)| (*node, most.min(*bytes))).collect();
-        Self { room: usable.values().copied().fold(0, u64::saturating_add), usable, offered, shards: scheme.n() }
+        Self::new(Disk::all(table), scheme, 1.0)
+    }
+
+    pub(crate) fn new(all: Vec<Disk>, scheme: Scheme, part: f64) -> Self {
+        let ring = || all.iter().filter(|disk| disk.is_on_ring);
+        let most = room_for_shards(ring().map(Disk::offered).collect(), 1, scheme.n());
+        let usable = BTreeMap::from_iter(ring().map(|disk| (disk.node, most.min(disk.offered()))));
+        let room = usable.values().copied().fold(0, u64::saturating_add);
+        Self { usable, room, all, shards: scheme.n(), most, part }
+    }
+
+    /// By member.
+    pub(crate) fn contributions(&self) -> BTreeMap<&str, Contribution> {
+        let mut all = BTreeMap::<_, Contribution>::new();
+        for disk in &self.all {
+            let sum = all.entry(disk.machine.zone.as_str()).or_default();
+            sum.earnable += self.most.min(disk.offered()) as f64;
+            if disk.is_on_ring {
+                sum.given = sum.given.saturating_add(disk.machine.capacity);
+                sum.usable += self.usable(&disk.node) as f64;
+            }
+        }
+        all
+    }
+
+    /// Whether a founder is alone, and keeps room for friends.
+    pub(super) fn awaits_friends(&self) -> bool {
+        self.usable.len() == 1 && self.part < 1.0
     }
 
     /// What one node can hold; nothing if it is not on the ring.
@@ -44,9 +107,16 @@ impl Disks {
     /// match. `held` is what some of the nodes hold.
     pub(super) fn beside_room(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
         let usual = |node| (taken * self.usable(node) as f64 / self.room.max(1) as f64) as u64;
-        let free = self.offered.iter().map(|(node, all)| all.saturating_sub(*held.get(node).unwrap_or(&usual(node))));
+        let ring = self.all.iter().filter(|disk| disk.is_on_ring);
+        let free = ring.map(|disk| disk.offered().saturating_sub(*held.get(&disk.node).unwrap_or(&usual(&disk.node))));
         let left = room_for_shards(free.collect(), 1, self.shards) as f64 * self.shards as f64;
         (taken + left - self.room as f64).max(0.0)
+    }
+
+    /// The bytes on these nodes that whole stripes of the scheme cannot explain.
+    pub(super) fn uneven(&self, spread: &BTreeMap<NodeId, u64>) -> f64 {
+        let even = room_for_shards(spread.values().copied().collect(), 1, self.shards) as f64 * self.shards as f64;
+        (spread.values().map(|bytes| *bytes as f64).sum::<f64>() - even).max(0.0)
     }
 
     /// Estimates the bytes on all nodes. Up to a third of the `answers` may exaggerate to use up somebody's room, so

@@ -69,7 +69,7 @@ impl Club {
     }
 
     fn say(&mut self, by: usize, member: usize, bytes: u64) {
-        self.books[by].earned.push(Earned { member: member_mark(&member.to_string()), bytes });
+        self.books[by].earned.push(Earned { member: member_mark(&member.to_string()), bytes, raised: 0 });
     }
 
     fn account(&self, member: usize) -> Account {
@@ -156,4 +156,21 @@ fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
     table.merge(&table.dismissal(&key(99), node(1)));
     table.merge(&table.decree(issuer, [belongs("after")]));
     assert_eq!((table.owner_name(&vault(0)), table.has_shares()), (Some("before"), true));
+}
+
+#[test]
+fn a_founders_first_backups_neither_use_nor_stretch_a_small_friends_room() {
+    let mut club = Club::new(&[1000 * GB, 10 * GB]);
+    club.books[0].taken.push(Taken { vault: long_mark(&vault(0)), bytes: 300 * GB, daily: 0 });
+    club.take(1, 8 * GB, 0);
+    assert!(club.account(0).allowed_bytes > Some(305 * GB));
+    assert!(club.account(1).allowed_bytes < Some(10 * GB));
+}
+
+#[test]
+fn a_newcomer_keeps_its_credit_among_members_who_have_earned_all() {
+    let mut club = Club::new(&[100 * GB; 4]);
+    let promised = club.share(3);
+    (0..3).for_each(|member| club.say(3, member, 100 * GB));
+    assert!(club.share(3).abs_diff(promised) < GB / 100);
 }

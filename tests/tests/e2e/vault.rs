@@ -340,7 +340,7 @@ fn the_walk_through_of_the_manual_works() {
     let (script, _) = behind.split_once("```").unwrap();
     assert!(script.contains("potluck vault recover"), "{script}");
     let done = potluck_tests::process::run_script(script, PATIENCE).unwrap().ok().unwrap();
-    for word in ["cat.jpg", "typed in", "2+3"] {
+    for word in ["cat.jpg", "typed in", "2+2"] {
         assert!(done.out.contains(word) || done.err.contains(word), "{word} is not in: {done}");
     }
 }

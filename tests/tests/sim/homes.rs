@@ -14,7 +14,11 @@ use crate::{seconds, seed};
 
 fn among(count: usize, settings: Settings, scenario: impl AsyncFnOnce(Homes)) {
     sim::run(seed(), between(), seconds(86_400), |network| async move {
-        let homes = Homes::new(network, seed(), count, settings).await.unwrap();
+        let mut homes = Homes::new(network, seed(), count, settings).await.unwrap();
+        if count == 5 {
+            // The scenarios want a shard of each stripe in each home.
+            homes.choose(2, 3).await.unwrap();
+        }
         homes.cluster.until("the replicas settle", seconds(120), have_settled).await.unwrap();
         scenario(homes).await;
     });

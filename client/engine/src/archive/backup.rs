@@ -93,6 +93,9 @@ pub struct BackupStats {
     pub lacks_root: bool,
     /// What the snapshot records as lacking. A dry run leaves it empty.
     pub gaps: Gaps,
+    /// The nodes' disks have less room than the share or quota.
+    #[doc(hidden)]
+    pub meets_full_nodes: bool,
 }
 
 /// The result of a backup.

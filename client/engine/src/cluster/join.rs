@@ -14,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken, ShortToken};
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer, look_up};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
@@ -161,7 +161,21 @@ pub async fn fetch_vault(
     cluster: ClusterId,
     contacts: &[SheetNode],
 ) -> Result<(VaultCert, wire::Table), JoinError> {
-    let call = request::Kind::FetchVault(wire::FetchVault { cluster: Bytes::copy_from_slice(cluster.as_bytes()) });
+    fetch_vault_without(endpoint, cluster, contacts, None).await
+}
+
+/// The same, after the node has retired the `lost` machine of the vault's member. A node before 0.5 retires none.
+pub(crate) async fn fetch_vault_without(
+    endpoint: &Endpoint,
+    cluster: ClusterId,
+    contacts: &[SheetNode],
+    lost: Option<&SignedRecord>,
+) -> Result<(VaultCert, wire::Table), JoinError> {
+    let call = request::Kind::FetchVault(wire::FetchVault {
+        cluster: Bytes::copy_from_slice(cluster.as_bytes()),
+        lost_node: lost.map(|record| record.node().0.to_vec().into()).unwrap_or_default(),
+        lost_generation: lost.map_or(0, |record| record.generation),
+    });
     let answers = ask_all(endpoint, contacts, call, |reply| match reply {
         reply::Kind::FetchVault(reply) => {
             genuine(endpoint, cluster, &reply.vault_cert, reply.table.unwrap_or_default())

@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_proto::club::Club;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::{Aged, MemberTable, TableSync};
-use potluck_proto::planner::Planner;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
@@ -124,7 +124,7 @@ struct State {
     digest: Digest,
     ring: Arc<Ring>,
     /// The planner's scheme for this table, once it was asked for.
-    planned: Option<Scheme>,
+    club: Option<Arc<Club>>,
     aged: Aged,
     /// Nodes reported up; empty until a node has reported.
     said_up: BTreeSet<NodeId>,
@@ -163,7 +163,7 @@ impl Members {
                 digest: own.digest(),
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
-                planned: None,
+                club: None,
                 aged: Aged::default(),
                 said_up: BTreeSet::new(),
                 away: BTreeMap::new(),
@@ -231,21 +231,25 @@ impl Members {
         self.state.lock().peer(node)
     }
 
-    /// The scheme that the planner chooses for these members. While some are new, a stripe must be readable from the
-    /// others, even without the one that has invited them.
+    /// The club of these members, as far as their table tells.
+    pub(crate) fn club(&self) -> Arc<Club> {
+        let State { club, table, aged, .. } = &mut *self.state.lock();
+        club.get_or_insert_with(|| Arc::new(Club::of(table, aged))).clone()
+    }
+
+    /// The club's scheme. While some members are new, a stripe must be readable from the others, even without the one
+    /// that has invited them.
     #[must_use]
     pub fn planned(&self) -> Scheme {
-        let State { planned, table, aged, .. } = &mut *self.state.lock();
-        *planned.get_or_insert_with(|| {
-            let best = Planner::of(table).scheme();
-            aged.elders(table).and_then(|elders| Scheme::new(best.k().min(elders - 1), best.m()).ok()).unwrap_or(best)
-        })
+        let club = self.club();
+        let best = club.scheme();
+        club.elders().and_then(|elders| Scheme::new(best.k().min(elders - 1), best.m()).ok()).unwrap_or(best)
     }
 
     pub(crate) fn set_aged(&self, aged: Aged) {
         let mut state = self.state.lock();
         if state.aged != aged {
-            (state.aged, state.planned) = (aged, None);
+            (state.aged, state.club) = (aged, None);
         }
     }
 
@@ -316,7 +320,7 @@ impl Members {
         if merged.news > 0 {
             state.digest = own.digest();
             state.ring = own.ring_after(&state.ring);
-            (state.table, state.planned) = (Arc::new(own), None);
+            (state.table, state.club) = (Arc::new(own), None);
         }
     }
 

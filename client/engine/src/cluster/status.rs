@@ -148,7 +148,7 @@ impl Cluster {
     }
 
     fn disks(&self) -> Disks {
-        Disks::of(&self.members().view().table, self.members().planned())
+        self.members().club().disks()
     }
 }
 

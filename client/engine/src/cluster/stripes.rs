@@ -141,11 +141,12 @@ impl Cluster {
         let bytes: usize = shards.iter().map(Bytes::len).sum();
         let _share = self.calls.puts.take(bytes).await;
         let mut view = self.members().view();
-        if ready(&view).count() < scheme.n() {
+        let placed = self.members().club().placed_as(scheme);
+        if ready(&view).count() < placed.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
             view = self.refresh().await.unwrap_or(view);
         }
-        scheme::fits(scheme, view.ring.len())?;
+        scheme::fits(placed, view.ring.len())?;
 
         let mut walk = candidates(&view, header);
         if self.members().has_elders() {
@@ -204,7 +205,7 @@ impl Cluster {
         placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
         self.look_around(&view, header);
         let nodes = placing.taken();
-        if verdict == Verdict::Degraded {
+        if verdict == Verdict::Degraded && nodes.len() < placed.n() {
             self.tell_of_missing(&view, header, &nodes);
         }
         self.note_holders(header, &nodes);

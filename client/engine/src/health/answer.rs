@@ -76,7 +76,9 @@ impl Status {
     /// All that waits, for a person or for the cluster.
     #[must_use]
     pub fn waiting(&self) -> Vec<String> {
-        let waits = |it: &&Problem| matches!(it.kind, ProblemKind::Room | ProblemKind::Thinning | ProblemKind::Sheet);
+        let waits = |it: &&Problem| {
+            matches!(it.kind, ProblemKind::Room | ProblemKind::Thinning | ProblemKind::Sheet | ProblemKind::Behind)
+        };
         self.problems().iter().filter(waits).map(Problem::line).chain(self.unfinished_work()).collect()
     }
 }

@@ -8,6 +8,7 @@ mod computer;
 mod guard;
 mod local;
 mod newcomers;
+pub(super) mod outlook;
 mod reports;
 mod waits;
 
@@ -25,6 +26,7 @@ pub use self::computer::Computer;
 pub use self::guard::Guarded;
 pub use self::local::{LocalFacts, ScheduledBackup};
 pub(super) use self::newcomers::Newcomer;
+use self::outlook::ClubOutlook;
 pub use self::reports::Reports;
 use crate::archive::readable_snapshots;
 use crate::computers::{self, ComputerRecord};
@@ -93,6 +95,7 @@ pub struct Status {
     pub(super) sheet_doubt: Option<String>,
     pub(super) club: Vec<Member>,
     pub(super) newcomers: Vec<Newcomer>,
+    pub(super) outlook: ClubOutlook,
 }
 
 /// What is wrong with the vault as a whole.
@@ -105,6 +108,8 @@ pub(super) enum StateFault {
     CommitsUnread,
     /// It had something, and has nothing.
     Emptied,
+    /// Half of its head replicas or more were lost at once, so nothing is pruned.
+    Behind,
     /// The cluster's operator has ended it.
     Ended { kept_until_ms: u64 },
 }
@@ -156,6 +161,9 @@ impl Status {
         if begun.elapsed() >= REPORTS_LAST {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
+        if let Some(reports) = &self.reports {
+            self.outlook = ClubOutlook::of(reports, &session.cluster().members().table(), session.vault_id());
+        }
         self.sheet_doubt = session::outdated_sheet(session);
         self.waits.extend(session.coding_doubt());
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
@@ -170,7 +178,8 @@ impl Status {
         let mut state = state?;
         state.rollback = state.rollback.or(of_night);
         self.rolled_back = state.rollback.is_some();
-        self.waits.extend(doubts(&state));
+        self.waits.extend(staleness(&state));
+        self.faults.extend(state.behind.then_some(StateFault::Behind));
         if state.lacks_commits() {
             let are_lost = session.lost_commits(&state).await?.are_final();
             self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
@@ -307,6 +316,16 @@ impl Status {
 /// The reasons why a state may not be the newest, as messages.
 #[must_use]
 pub fn doubts(state: &session::State) -> Vec<String> {
+    let mut doubts = staleness(state);
+    if state.behind {
+        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
+                    gone for good, 'potluck prune --accept-loss' ends this warning";
+        doubts.push(what.into());
+    }
+    doubts
+}
+
+fn staleness(state: &session::State) -> Vec<String> {
     let mut doubts = Vec::new();
     if let Freshness::PossiblyStale(why) = &state.freshness {
         doubts.push(format!("this may not be the newest state of the vault ({why})"));
@@ -317,11 +336,6 @@ pub fn doubts(state: &session::State) -> Vec<String> {
              one. Nothing can be written until it is back, or until 'potluck vault accept-rollback'",
             human::date(rollback.seen_ms)
         ));
-    }
-    if state.behind {
-        let what = "too many nodes were lost at once: commits that were acknowledged may be missing. If the nodes are \
-                    gone for good, 'potluck prune --accept-loss' ends this warning";
-        doubts.push(what.into());
     }
     doubts
 }

@@ -121,6 +121,13 @@ table! {
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;
     Unpruned    "unpruned"    None     96    365       Normal   false  Unpruned  None;
     Catalog     "catalog"     None     6     30        Normal   false  Upkeep    None;
+    Behind      "behind"      None     96    30        Normal   false  Club      None;
+    Spaceless   "spaceless"   None     96    30        Normal   false  Club      None;
+    Unrepaired  "unrepaired"  None     96    90        Normal   false  Club      None;
+    Inviter     "inviter"     None     96    90        Normal   false  Club      None;
+    Scheme      "scheme"      None     240   365       Normal   false  Club      None;
+    Departed    "departed"    None     720   90        Normal   false  Club      None;
+    Outdated    "outdated"    None     720   365       Normal   false  Club      None;
     Sheet       "sheet"       None     0     30        Normal   false  Sheet     None;
     Friend      "friend"      None     0     7         Normal   false  Friend    None;
     Joined      "joined"      None     0     30        Normal   false  Joined    None;

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::stripe::Scheme;
 use serde::{Deserialize, Serialize};
 
 use super::policy::{ABSENCE_MS, Effect, ProblemKind};
@@ -166,6 +168,20 @@ pub enum Remedy {
         device: String,
     },
     GiveSpace,
+    JoinAgain,
+    Invite,
+    TakeOver,
+    RetireMachine {
+        node: NodeId,
+    },
+    EndVault {
+        vault: VaultId,
+    },
+    ChooseScheme {
+        scheme: Scheme,
+    },
+    ReviewSchemes,
+    AcceptLoss,
     Undelete {
         since_ms: u64,
     },
@@ -202,6 +218,8 @@ impl Remedy {
         // The nightly profile names its own key.
         let vault = vault.filter(|_| !matches!(self, Self::BackUp { .. }));
         let step = |action, label, words: &[&str]| {
+            // A node serves all vaults.
+            let vault = vault.filter(|_| words.first() != Some(&"node"));
             let words =
                 Vec::from_iter(words.iter().copied().chain(vault.into_iter().flat_map(|name| ["--vault", name])));
             let line = words.iter().fold(String::from("potluck"), |line, word| format!("{line} {}", quoted(word)));
@@ -225,6 +243,20 @@ impl Remedy {
             }
             Self::Retire { device } => step("retire", "Retire that computer", &["device", "revoke", device]),
             Self::GiveSpace => step("give-space", "Give more space", &["join", "--space", "SIZE"]),
+            Self::JoinAgain => step("join-again", "Give space again", &["join", "TOKEN"]),
+            Self::Invite => step("invite", "Invite a friend", &["invite", "NAME"]),
+            Self::TakeOver => step("take-over", "Take the club over", &["node", "restore-key"]),
+            Self::RetireMachine { node } => {
+                step("retire-machine", "Go on without it", &["node", "lost", &node.short()])
+            }
+            Self::EndVault { vault } => {
+                step("end-vault", "The founder ends them", &["node", "vaults", "end", &vault.short()])
+            }
+            Self::ChooseScheme { scheme } => {
+                step("choose-scheme", "The founder can choose it", &["node", "scheme", &scheme.to_string()])
+            }
+            Self::ReviewSchemes => review("schemes", "See the prices", &["node", "scheme"]),
+            Self::AcceptLoss => step("accept-loss", "Otherwise go on without them", &["prune", "--accept-loss"]),
             Self::Undelete { since_ms } => {
                 step("undelete", "Undo it", &["undelete", "--since", &dates::exact(*since_ms)])
             }

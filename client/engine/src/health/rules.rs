@@ -1,6 +1,7 @@
 //! Turns facts into problems. Nothing here reads a file, asks a node or looks at a clock.
 
 mod backups;
+mod club;
 mod computers;
 mod reminders;
 mod stored;
@@ -18,7 +19,7 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 14] = [
+const RULES: [(Witness, Rule); 16] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::other_writers),
@@ -32,6 +33,8 @@ const RULES: [(Witness, Rule); 14] = [
     (Witness::Vault, computers::all),
     (Witness::Vault, computers::unsaved),
     (Witness::Vault, reminders::club),
+    (Witness::Vault, club::machines),
+    (Witness::Vault, club::members),
     (Witness::History, stored::theft),
 ];
 

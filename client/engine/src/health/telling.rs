@@ -31,6 +31,8 @@ pub struct Findings {
     /// The witnesses that have answered in full.
     heard: BTreeSet<Witness>,
     revision: u64,
+    /// The nodes' time, if this computer's clock is wrong. Reminders go by it, so that a jump brings none.
+    true_ms: Option<u64>,
 }
 
 impl Findings {
@@ -44,6 +46,7 @@ impl Findings {
 
     /// Adds those of a status.
     pub fn add(&mut self, status: &Status) {
+        self.true_ms = status.chores.true_ms;
         for problem in status.problems() {
             self.problems.entry(problem.kind).or_default().push(problem);
         }
@@ -211,6 +214,7 @@ impl Told {
 
     /// Takes a look in, and fills the outbox for these channels. `sender` names this machine.
     pub fn judge(&mut self, findings: Findings, channels: &[Channel], sender: &str, now_ms: u64) {
+        let true_ms = findings.true_ms.unwrap_or(now_ms);
         let due = self.take_in(findings, now_ms);
         let holding = Vec::from_iter(self.causes().map(|(cause, _)| cause.words().0));
         self.outbox.retain(|it| {
@@ -232,7 +236,7 @@ impl Told {
                     continue;
                 }
                 open.is_ripe = true;
-                self.last.insert(*kind, (now_ms, open.event));
+                self.last.insert(*kind, (true_ms, open.event));
                 self.owes_relief |= !kind.is_lesser();
                 urgency = urgency.max(kind.policy().urgency);
                 texts.push(open.text.clone());
@@ -254,6 +258,7 @@ impl Told {
         self.revision = findings.revision;
         self.open.retain(|kind, open| !findings.ends(*kind, open.witness));
         self.last.retain(|kind, _| self.open.contains_key(kind) || kind.is_lesser());
+        let true_ms = findings.true_ms.unwrap_or(now_ms);
         let mut due = BTreeSet::new();
         for (kind, problems) in findings.problems {
             let open = self.open.entry(kind).or_insert(OpenProblem { seen_ms: now_ms, ..OpenProblem::default() });
@@ -265,7 +270,7 @@ impl Told {
             open.event = problems.iter().map(|it| it.event).max().unwrap_or(0);
             open.is_ripe |= problems.iter().any(|it| open.lasted_ms >= it.wait_ms);
             let is_due =
-                |(ms, event): &(u64, u64)| now_ms.abs_diff(*ms) >= kind.policy().reminder_ms || open.event > *event;
+                |(ms, event): &(u64, u64)| true_ms.abs_diff(*ms) >= kind.policy().reminder_ms || open.event > *event;
             if open.is_ripe && self.last.get(&kind).is_none_or(is_due) {
                 due.insert(kind.policy().cause);
             }

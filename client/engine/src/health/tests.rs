@@ -2,14 +2,17 @@
 
 mod year;
 
-use potluck_proto::id::ClusterId;
+use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::notice::Channel;
+use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
+use potluck_proto::wire::Short;
 use serde_json::{Value, json};
 
+use super::facts::outlook::DepartedMember;
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::computers::ComputerRecord;
@@ -115,6 +118,17 @@ fn troubled(kind: Kind) -> Status {
         Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),
         Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
         Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
+        Kind::Behind => facts.faults.push(StateFault::Behind),
+        Kind::Spaceless => facts.outlook.gives_nothing = true,
+        Kind::Unrepaired => {
+            reports.overview.stripes.short.push(Short { reason: Reason::TooFewNodes.into(), ..Short::default() })
+        }
+        Kind::Inviter => facts.outlook.lacks_inviter = true,
+        Kind::Scheme => facts.outlook.misses_goal = true,
+        Kind::Departed => {
+            facts.outlook.departed.push(DepartedMember { name: "bob".into(), vault: VaultId([2; 32]), taken_bytes: 1 })
+        }
+        Kind::Outdated => facts.outlook.outdated.push("attic".into()),
         Kind::Sheet => facts.sheet_doubt = Some("the sheet is old".into()),
         Kind::Friend => {
             facts.club.push(Member { tells_club: true, last_backup_ms: Some(LAST_WEEK), ..Member::default() })
@@ -148,7 +162,7 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
     for kind in Kind::ALL.iter().copied() {
         println!("{kind:?}");
         let policy = kind.policy();
-        let facts = troubled(kind);
+        let mut facts = troubled(kind);
         let shown = json!(facts);
         let answer = if policy.effect == Effect::None { json!("yes") } else { json!(policy.effect) };
         assert_eq!(shown["answer"]["answer"], answer);
@@ -169,6 +183,7 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
 
         let reminder = wait + policy.reminder_ms / HOUR_MS;
         assert!(look(&mut told, &facts, reminder - 1).is_empty());
+        facts.chores.true_ms = facts.chores.true_ms.map(|ms| ms + policy.reminder_ms);
         assert_eq!(look(&mut told, &facts, reminder).len(), 1);
         assert_eq!(
             causes(look(&mut told, &healthy(), reminder)),
@@ -259,4 +274,15 @@ fn a_name_stays_text_in_a_command() {
     };
     assert_eq!(line("Ann's laptop"), "potluck device revoke \"Ann's laptop\"");
     assert_eq!(line("$(reboot)"), "potluck device revoke NAME");
+}
+
+#[test]
+fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
+    let mut told = Told::default();
+    let mut facts = troubled(Kind::Shrunk);
+    assert_eq!(causes(look(&mut told, &facts, 0)), ["shrunk"]);
+    for (true_ms, hours) in [(Some(NOW + HOUR_MS), 2400), (None, 2)] {
+        facts.chores.true_ms = true_ms;
+        assert!(!causes(look(&mut told, &facts, hours)).contains(&"shrunk".into()));
+    }
 }

@@ -7,7 +7,7 @@ impl GapKind {
     fn words(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Disk => ("disk", "folder", "missing or on an absent disk"),
-            Self::Room => ("room", "file", "without room in your share or quota"),
+            Self::Room => ("room", "file", "without room in your share or quota, or on the machines"),
             Self::Unreadable => ("unreadable", "path", "that could not be read"),
             Self::Link => ("link", "link", "to files outside the kept folders"),
             Self::Cloud => ("cloud", "file", "only in a cloud"),

@@ -30,6 +30,7 @@ pub enum Cause {
     Replaced,
     Unpruned,
     Recovered,
+    Club,
 }
 
 impl Cause {
@@ -66,6 +67,7 @@ impl Cause {
             Self::Replaced => ("replaced", "this computer has been replaced"),
             Self::Unpruned => ("unpruned", "old backups are not thinned out"),
             Self::Recovered => ("recovered", "look at the files that came back"),
+            Self::Club => ("club", "your club has changed"),
         }
     }
 }

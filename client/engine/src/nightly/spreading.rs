@@ -1,12 +1,14 @@
-//! Older data follows the planner's scheme at night. For example, a founder's first backups lie on one node alone.
+//! Older data follows the club's scheme at night. For example, a founder's first backups lie on one node alone.
 //!
 //! The night's device may not move data, so this needs the owner's key, and only works if that has no passphrase.
 
 use std::path::Path;
 
-use potluck_proto::planner::{Planner, is_worth_recoding};
+use potluck_proto::club::Club;
+use potluck_proto::member::Aged;
+use potluck_proto::planner::is_worth_recoding;
 
-use crate::session::{Home, SessionError, VaultFolder};
+use crate::session::{Choices, Home, SessionError, VaultFolder};
 
 /// The vault that is to be recoded and pruned after a run of this profile, if any.
 pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
@@ -22,6 +24,12 @@ pub fn awaits_friends(vault: &VaultFolder) -> bool {
         && vault.prunes_unasked().is_ok_and(|prunes| prunes)
 }
 
+/// Whether the founder has chosen to make no nightly backup before a friend has joined, and none has.
+#[must_use]
+pub fn waits_for_first_friend(vault: &VaultFolder) -> bool {
+    Choices::of(vault).awaits_friend && vault.known_members().is_ok_and(|table| table.records().count() == 1)
+}
+
 /// The vault whose nightly profile this is.
 #[must_use]
 pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
@@ -34,6 +42,7 @@ pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
 /// Whether some data would gain enough from the scheme of new data.
 fn lags(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
-    let (nodes, scheme) = (table.ring().len(), vault.profile()?.scheme.unwrap_or_else(|| Planner::of(&table).scheme()));
+    let (nodes, scheme) =
+        (table.ring().len(), vault.profile()?.scheme.unwrap_or_else(|| Club::of(&table, &Aged::default()).scheme()));
     Ok(vault.weakest_coded(nodes).is_some_and(|coded| is_worth_recoding(coded, scheme, nodes)))
 }

@@ -96,11 +96,13 @@ impl Ending {
     }
 
     /// A backup that has made a snapshot. If that is incomplete, the backup counts as interrupted. One that
-    /// had no room for some files is finished, and has the code of a full quota.
+    /// had no room for some files is finished, and has the code of a full quota or of full nodes.
     #[must_use]
     pub fn of_backup(BackedUp { complete, stats, .. }: &BackedUp) -> Self {
+        let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::Room);
         let code = match complete {
-            true if stats.gaps.open().any(|gap| gap.kind == GapKind::Room) => ExitCode::Fault,
+            true if lacks_room && stats.meets_full_nodes => ExitCode::Unavailable,
+            true if lacks_room => ExitCode::Fault,
             true => ExitCode::of_left_out(stats.left_out),
             false => ExitCode::Interrupted,
         };
@@ -123,7 +125,7 @@ impl Ending {
     /// Whether a backup has stored only what fits.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
-        self.is_finished && self.code == ExitCode::Fault
+        self.is_finished && matches!(self.code, ExitCode::Fault | ExitCode::Unavailable)
     }
 }
 

@@ -347,7 +347,7 @@ fn no_history(first_ms: Option<u64>) -> String {
 
 fn not_stored(error: &PutError) -> String {
     if error.is_for_space() {
-        return "your friends' disks are full. Not all was stored; earlier backups are safe. What was sent \
+        return "the machines' disks are full. Not all was stored; earlier backups are safe. What was sent \
                 stays for the next try, until 'potluck prune' frees it. Ask for more space"
             .into();
     }

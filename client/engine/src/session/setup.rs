@@ -6,6 +6,7 @@
 
 pub(super) mod folders;
 pub(super) mod offline;
+mod partner;
 pub(super) mod succession;
 
 use std::sync::{Arc, Mutex, PoisonError};

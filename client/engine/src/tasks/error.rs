@@ -74,7 +74,7 @@ pub enum TaskError {
     #[error("cannot tell now whether the newest state of the vault is lost ({0}). Nothing was changed")]
     RollbackUnknown(String),
     /// There is no room to move the data that stays.
-    #[error("your friends' disks are too full to prune. Nothing is lost")]
+    #[error("the machines' disks are too full to prune. Nothing is lost")]
     TooFullToPrune,
     /// The `snapshot` has no file for a drill, as all are empty or exceed `largest`.
     #[error("snapshot {snapshot} has no file of at most {largest}")]

@@ -57,16 +57,13 @@ impl<'a> Recode<'a> {
     }
 
     /// Finds what one night should store again unasked: the weakest data, as far as the room goes.
-    /// Data without any parity may take all room. Returns `None` if that has to wait for machines or for room.
+    /// The next backups keep theirs. Returns `None` if that has to wait for machines or for room.
     pub async fn plan_night(
         session: &'a Session,
         state: &State,
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
-        let budget = match session.weakest_known().m() {
-            0 => session.room_to_move(session.growth_in_one_delay(state).await).await,
-            _ => session.room_to_recode().await,
-        };
+        let budget = session.room_to_recode(session.steady_growth(state).await).await;
         if budget == 0 || session.scheme_for_now() != session.scheme() {
             return Ok(None);
         }
@@ -123,7 +120,7 @@ impl<'a> Recode<'a> {
     /// Records the weakest scheme, if that is known. Call it after the prune: until then, each night tries again.
     pub fn finish(self) -> Result<(), TaskError> {
         if self.weak.is_empty() && self.weak.unread == 0 {
-            self.session.set_recoded(self.weak.rest.unwrap_or(self.session.scheme()))?;
+            self.session.set_recoded(&self.weak)?;
         }
         Ok(())
     }

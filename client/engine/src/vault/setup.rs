@@ -95,6 +95,9 @@ pub struct Setup {
     /// Whether the computer may prune without a passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prunes: Option<bool>,
+    /// Whether the computer runs a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_node: Option<bool>,
     /// The text of `agent.toml`.
     pub agent: Option<String>,
     /// The text of `choices.json`.

@@ -188,7 +188,7 @@ impl Volume {
                     break "the vault's quota is used up: remove files and run 'potluck prune', or ask for more";
                 }
                 Fit::Refused => {
-                    break "your friends' disks are full: remove files and run 'potluck prune', or ask for more space";
+                    break "the machines' disks are full: remove files and run 'potluck prune', or ask for more space";
                 }
                 Fit::Full if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;

@@ -53,21 +53,37 @@ pub(crate) fn share(text: &str) -> Result<f64, String> {
     }
 }
 
-/// The cluster's own machines and their number, unless the options describe others.
-async fn machines(context: &Context<'_>, plan: &Plan) -> anyhow::Result<(usize, Planner)> {
-    let equals = |nodes| Planner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+/// The machines that a plan is for.
+struct Machines {
+    nodes: usize,
+    planner: Planner,
+    default: Scheme,
+}
+
+/// The cluster's own machines, unless the options describe others.
+async fn machines(context: &Context<'_>, plan: &Plan) -> anyhow::Result<Machines> {
+    let equals = |nodes| {
+        let planner = Planner::of_equals(nodes, plan.online.unwrap_or(ASSUMED_UPTIME));
+        Machines { nodes, default: planner.goal(), planner }
+    };
     if let Some(nodes) = plan.nodes {
-        return Ok((nodes, equals(nodes)));
+        return Ok(equals(nodes));
     }
     let session = context.open().await?;
     let view = session.cluster().members().view();
+    let default = session.cluster().members().planned();
     session.close().await;
-    Ok((view.ring.len(), if plan.online.is_some() { equals(view.ring.len()) } else { Planner::of(&view.table) }))
+    let nodes = view.ring.len();
+    Ok(if plan.online.is_some() {
+        equals(nodes)
+    } else {
+        Machines { nodes, planner: Planner::of(&view.table), default }
+    })
 }
 
 pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<ExitCode> {
-    let (nodes, machines) = machines(context, &plan).await?;
-    let (default, uptime) = (machines.scheme(), plan.online.unwrap_or(machines.uptime()));
+    let Machines { nodes, planner: machines, default } = machines(context, &plan).await?;
+    let uptime = plan.online.unwrap_or(machines.uptime());
     // Imagined machines have no size.
     let room = |scheme| (plan.nodes.is_none() && plan.online.is_none()).then(|| machines.room(scheme));
     context.screen.remark(format!(

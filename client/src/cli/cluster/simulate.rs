@@ -62,7 +62,7 @@ pub(crate) struct Simulate {
     /// How long a node is away, on average
     #[arg(long, value_name = "TIME", default_value = "8h")]
     absence: Span,
-    /// Share of nodes lost with their data each month; new nodes replace them
+    /// Share of nodes lost with their data each month; new nodes replace them, among 14 or fewer after 30 days
     #[arg(long, value_name = "PERCENT", value_parser = loss, default_value = "2%")]
     monthly_loss: f64,
     /// Share of nodes that silently lose their data each month, until audits notice
@@ -171,7 +171,7 @@ impl Simulate {
         Ok(Model {
             nodes,
             zones: self.zones,
-            scheme: self.scheme.unwrap_or_else(|| Planner::of_equals(founders, uptime).scheme()),
+            scheme: self.scheme.unwrap_or_else(|| Planner::of_equals(founders, uptime).goal()),
             files: self.files as usize,
             stripes: stripes as usize,
             time,

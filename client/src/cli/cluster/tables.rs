@@ -16,7 +16,7 @@ use crate::tasks::status::Reports;
 const LIST_COLUMNS: usize = 400;
 
 pub(super) fn nodes(reports: &Reports) -> Table {
-    let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().collect();
+    let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(|node| node.standing != Standing::Left).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
     let mut table = Table::new(0, &[4, 5, 6]);
     table.head(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
@@ -24,18 +24,15 @@ pub(super) fn nodes(reports: &Reports) -> Table {
         let member = reports.member(node.node);
         let names = [reports.label(node.node), node.node.short(), human::name(node.record.cert.zone().as_bytes())];
         let figures = member.filter(|member| member.state != State::Lost).map(|member| figures(node, member));
-        let cells = names.into_iter().map(Cell::from).chain([state(node, member)]);
+        let cells = names.into_iter().map(Cell::from).chain([state(member)]);
         table.row(cells.chain(figures.into_iter().flatten().map(Cell::from)));
     }
     table
 }
 
-fn state(node: &NodeStatus, member: Option<&Member>) -> Cell {
+fn state(member: Option<&Member>) -> Cell {
     let Some(Member { state, .. }) = member else {
-        return Cell::styled(
-            if node.standing == Standing::Evicted { "evicted" } else { "left" },
-            Style::new().dimmed(),
-        );
+        return Cell::styled("evicted", Style::new().dimmed());
     };
     let style = match state {
         State::Up => Style::new().green(),

@@ -17,8 +17,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
-use crate::machine::MachineError;
 use crate::machine::agent_folder::AgentFolder;
+use crate::machine::{MachineError, OWN_NODE};
 use crate::os::may_write;
 use crate::page::selection::keep_folders;
 use crate::session::{Home, Session, SessionError, VaultFolder};
@@ -26,7 +26,9 @@ use crate::vault::keyfile::Protection;
 
 /// The record for the snapshots of a nightly profile. Only a backup that `ends_whole_run` can retire this computer.
 pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {
-    let mut setup = setup_here(&nightly_vault(profile)?.1);
+    let (home, vault) = nightly_vault(profile)?;
+    let mut setup = setup_here(&vault);
+    setup.has_node = Some(home.path().join(OWN_NODE).symlink_metadata().is_ok());
     setup.is_last = ends_whole_run;
     let (record, is_whole) = setup.encode();
     if !is_whole {

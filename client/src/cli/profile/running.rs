@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use potluck_engine::nightly::{
     Done, Ending, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
+    waits_for_first_friend,
 };
 
 use super::recovering;
@@ -57,7 +58,9 @@ impl ProfileRun<'_> {
             self.is_agents || !is_retired,
             "this computer was replaced, and backs up no more: 'potluck join --new-key' takes it into use again"
         );
-        report.is_idle = is_retired || (self.is_agents && profile.backup().is_ok_and(|backup| !backup.has_files()));
+        let waits = nightly.as_ref().is_some_and(|(_, vault)| waits_for_first_friend(vault));
+        let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
+        report.is_idle = is_retired || (self.is_agents && (waits || has_no_files));
         let is_idle = report.is_idle;
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
         if let (Ok(_), Some(command)) =

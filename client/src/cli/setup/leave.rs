@@ -81,7 +81,8 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
         ),
     })?;
     if !leave.vaults.is_empty() && !ends_vault {
-        screen.remark("Your backups are kept, and so are their keys on this machine.")?;
+        screen
+            .remark("Your backups are kept, and so are their keys on this machine. No new ones are made at night.")?;
         if let Some(doors) = leave.other_members() {
             let doors = doors.join(" and the address ");
             screen.remark(format!("Your recovery sheet may name only this machine: add the address {doors} to it."))?;

@@ -120,7 +120,7 @@ fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &
     )
 }
 
-fn outlook_text(Outlook { need, is_measured, seconds, prospects, .. }: &Outlook) -> String {
+fn outlook_text(Outlook { need, is_measured, seconds, prospects, premise, .. }: &Outlook) -> String {
     let [slow, fast] = seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
     let mut text = match need {
         0 => String::new(),
@@ -144,7 +144,20 @@ fn outlook_text(Outlook { need, is_measured, seconds, prospects, .. }: &Outlook)
         let limit = prospect.limit.as_ref().map(|limit| format!("; {} limit that", human::name(limit.as_bytes())));
         text += &format!("  Give {given}, and you can keep {files}{}.\n", limit.unwrap_or_default());
     }
-    text
+    if premise.is_empty() { text } else { format!("{text}{premise}\n") }
+}
+
+fn alone(answer: &mut Answer) -> anyhow::Result<()> {
+    eprintln!(
+        "\nUntil a friend joins, your backups would lie on the same disk as your files. That protects little: if the disk \
+         fails, both are gone.\n  1  Back up now all the same. That helps if you delete a file by mistake.\n  2  Wait for the \
+         first friend.\n  3  Give space on another disk."
+    );
+    match number("What should happen until then?", (1, 3), true)? {
+        3 => *answer.text = line("A folder on that disk", "")?,
+        chosen => answer.yes = chosen == 2,
+    }
+    Ok(())
 }
 
 impl Terminal<'_> {
@@ -230,6 +243,8 @@ impl Guide for Terminal<'_> {
                     format!("{link} is a link to {target}, outside the folders that you keep. Keep that too?");
                 answer.yes = prompt::yes(&question, true)?;
             }
+            Question::Alone => alone(&mut answer)?,
+            Question::Harm { consequences } => answer.yes = prompt::yes(&format!("{consequences}\nGo on?"), false)?,
             Question::Space(outlook) => {
                 eprint!("{}", if trouble.is_none() { outlook_text(outlook) } else { String::new() });
                 let none = if outlook.may_give_nothing { ", or none" } else { "" };

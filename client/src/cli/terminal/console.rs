@@ -128,8 +128,8 @@ impl Reporter for Screen {
                 human::size(room)
             )),
             Event::RoomShort { new, room } => self.warn(format!(
-                "up to {} are new, and the machines have room for about {}: unless much of it shrinks, this fills them \
-                 and fails. Leave some folders out, or ask for more space",
+                "up to {} are new, and the machines have room for about {}: unless much of it shrinks, the largest \
+                 files are left out. Keep fewer folders, or add space",
                 human::size(new),
                 human::size(room)
             )),

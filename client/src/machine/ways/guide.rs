@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use potluck_proto::shares::Prospect;
+use potluck_proto::club::Prospect;
 use serde::{Deserialize, Deserializer, Serialize};
 use zeroize::Zeroizing;
 
@@ -60,6 +60,11 @@ pub(crate) enum Question<'a> {
     Folders { name: Option<&'a str>, folders: Option<&'a [PathBuf]> },
     /// Whether to keep what this link leads to: `yes`.
     Link { link: &'a str, target: &'a str },
+    /// A founder's only node would share a disk with the files. A folder on another disk as `text`, or whether to wait
+    /// for the first friend: `yes`.
+    Alone,
+    /// Whether to give another amount, although that has these harmful `consequences`: `yes`.
+    Harm { consequences: &'a str },
     /// The space to give, as `text`.
     Space(&'a Outlook),
     /// Whether the desktop has just shown a test notice: `yes`.
@@ -164,6 +169,8 @@ pub(crate) struct Outlook {
     pub(crate) may_give_nothing: bool,
     /// What some offers would bring, the smallest first. There are none if the other members are not known.
     pub(crate) prospects: Vec<Prospect>,
+    /// What they assume, in a sentence. It may be empty.
+    pub(crate) premise: &'static str,
 }
 
 /// Refuses an answer.

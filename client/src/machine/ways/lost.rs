@@ -9,7 +9,7 @@ use potluck_proto::text::{bare, same_name};
 
 use super::guide::{Answer, Asker, Guide, Listed, Question, refuse};
 use super::planning::{Agreed, Planning};
-use super::shut_out::{lock, lock_out, retire};
+use super::shut_out::{lock, lock_out, retire, retire_machine};
 use super::{Loss, Wishes, words};
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
@@ -124,6 +124,7 @@ async fn take_over<G: Guide>(
     }
     let ((mut lost, loss), mut is_trusted) = (choose(asker, &computers, &wishes.loss, vault)?, true);
     if loss.is_stolen {
+        retire_machine(host, session, lost.as_ref()).await;
         lock(host, session, &found.passphrase, true).await?;
         found.locked_out = Some(lock_out(host, session, (&computers, lost.as_ref()), loss.since_ms).await?);
         state = session.state().await.map_err(MachineError::from)?;
@@ -172,6 +173,7 @@ async fn take_over<G: Guide>(
         host.listener.tell(Notice::Doubt(format!("this computer is not noted as the stolen one's successor: {why}")));
     }
     if !loss.is_stolen {
+        retire_machine(host, session, lost.as_ref().filter(|_| !loss.still_works)).await;
         // A computer that is replaced needs its key for one more backup.
         lost.take_if(|_| Recovery::unfinished(vault).is_some_and(|it| it.awaits_last_backup()));
         // The nodes would never take a revoked device's backups from the copy.

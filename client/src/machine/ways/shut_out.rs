@@ -49,6 +49,16 @@ pub(super) async fn retire(
     if is_revoked && !agent_must_lock { ShutOut::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
 }
 
+/// Takes a `lost` computer's node off the ring, if the club has only one other. Nothing could be written otherwise.
+pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
+    // Released versions have not recorded that. A machine that was only off counts again when it runs.
+    if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
+        let retired = Box::pin(session.retire_own_machine(host.environment));
+        let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
+        retired.transpose().into_iter().for_each(|result| host.listener.tell(Notice::MachineRetired(result)));
+    }
+}
+
 /// Takes the words off this computer. After a theft, that must come before the keys change.
 pub(super) async fn lock(
     host: Host<'_>,

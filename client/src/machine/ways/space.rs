@@ -1,15 +1,17 @@
 //! How much space a member gives, and what the member should know first.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_proto::club::Prospect;
 use potluck_proto::human::ByteSize;
-use potluck_proto::shares::Prospect;
 
 use super::guide::{Answer, Asker, Guide, Outlook, Question, refuse};
-use super::{Answers, Club};
+use super::{Answers, Club, folders};
 use crate::archive::{Excludes, Pattern, Source};
+use crate::machine::error::MachineError;
+use crate::machine::host::Notice;
 use crate::machine::join::Join;
 
 const GB: u64 = 1_000_000_000;
@@ -37,8 +39,7 @@ fn need(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
 }
 
 /// What some offers up to `most` bytes would bring. Among them are the `default`, and the least that fits the `need`.
-fn prospects(club: &Club, zone: &str, (default, most): (u64, u64), need: u64) -> Vec<Prospect> {
-    let of = |given| Prospect::of(&club.table, zone, club.quota, given);
+fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u64) -> Vec<Prospect> {
     let round = (0..16).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power)));
     let enough = round.filter(|given| (GB..=most).contains(given)).find(|given| of(*given).files >= need);
     let offers = BTreeSet::from_iter([0, default, quarters(2, most), quarters(3, most)].into_iter().chain(enough));
@@ -64,7 +65,18 @@ pub(super) fn choose<G: Guide>(
     let is_first = join.about().is_none() && found.is_none();
     let (need, is_measured) = if is_first { need(folders, skipped) } else { (0, true) };
     let club = club.as_ref().filter(|_| join.about().is_none());
-    let prospects = club.map(|club| prospects(club, name.as_ref().unwrap_or(&club.zone), (default, most), need));
+    let prospects = match club {
+        Some(Club { table, zone, quota }) => {
+            prospects(|given| Prospect::of(table, name.as_ref().unwrap_or(zone), *quota, given), (default, most), need)
+        }
+        None if join.founds() => prospects(Prospect::of_founder, (default, most), need).split_off(1),
+        None => Vec::new(),
+    };
+    let premise = match club {
+        Some(club) if club.table.members().count() == 1 => "That room stays when a third member brings a third copy.",
+        None if join.founds() => "That holds once two friends give as much. From four members on, you get 50 % more.",
+        _ => "",
+    };
     let outlook = Outlook {
         need,
         is_measured,
@@ -72,7 +84,8 @@ pub(super) fn choose<G: Guide>(
         free,
         default,
         may_give_nothing: join.about().is_none() && !join.founds(),
-        prospects: prospects.unwrap_or_default(),
+        prospects,
+        premise,
     };
     let read = |answer: &Answer| {
         let text = answer.text.trim().to_lowercase();
@@ -91,4 +104,43 @@ pub(super) fn choose<G: Guide>(
         }
     };
     asker.until(Question::Space(&outlook), read)
+}
+
+/// Asks a founder whose only node would share a disk with these `kept` folders. It may add to the `disks`. Returns
+/// whether the backups are to wait for the first friend.
+pub(super) fn when_alone<G: Guide>(
+    asker: &Asker<'_, G>,
+    join: &Join<'_>,
+    kept: &[PathBuf],
+    disks: &mut Vec<PathBuf>,
+) -> Result<bool, G::Error> {
+    let is_beside_files = |place: &Path| {
+        let nearest = place.ancestors().find(|folder| folder.exists()).unwrap_or(place);
+        kept.iter().any(|folder| potluck_proto::os::is_same_disk(folder, nearest))
+    };
+    if !asker.asks || !join.founds() || !disks.is_empty() || !is_beside_files(join.node.data()) {
+        return Ok(false);
+    }
+    let (disk, waits) = asker.until(Question::Alone, |answer| match answer.text.trim() {
+        "" => Ok((None, answer.yes)),
+        typed => match folders::disk(typed.as_ref())? {
+            disk if is_beside_files(&disk) => refuse("that folder is on the same disk as your files"),
+            disk => Ok((Some(disk), false)),
+        },
+    })?;
+    disks.extend(disk);
+    Ok(waits)
+}
+
+/// Shows what another amount would do to the club. A person must agree to one that harms a member.
+pub(super) fn show_change<G: Guide>(asker: &Asker<'_, G>, join: &Join<'_>, space: ByteSize) -> Result<(), G::Error> {
+    let changes = join.about().is_some_and(|about| about.members.is_some() && about.capacity != Some(space.0));
+    let Some(foreseen) = (changes && space.0 > 0).then(|| join.node.foresee(space.0)).flatten() else { return Ok(()) };
+    let text = format!("If this machine gives {space}:\n{foreseen}");
+    if !asker.asks || !foreseen.is_harmful() {
+        join.host().listener.tell(Notice::Foreseen(text));
+    } else if !asker.until(Question::Harm { consequences: &text }, |answer| Ok(answer.yes))? {
+        return Err(MachineError::Refused("this machine gives as much as before".into()).into());
+    }
+    Ok(())
 }

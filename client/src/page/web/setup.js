@@ -159,7 +159,7 @@ function folders(/** @type {Extract<Question, { ask: "folders" }>} */ { name, fo
 }
 
 /** @returns {Screen} */
-function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow, fast], free, default: usual, may_give_nothing: mayNot, prospects }) {
+function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow, fast], free, default: usual, may_give_nothing: mayNot, prospects, premise }) {
   const [label, amount] = field(`How much do you give? Up to ${size(free)} are free.`, make("input", { value: size(usual), required: true }));
   /** @type {[number, string, string][]} */
   const options = prospects.map(({ given, files, losses, limit }) => [
@@ -173,8 +173,22 @@ function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow
   const about = `Your folders have ${isAll ? "" : "more than "}${size(need)}. The first backup takes about ${span(slow)} on a line that sends 10 Mbit/s, and ${span(fast)} at 40.`;
   return {
     title: "How much space do you give to the others?",
-    parts: [text(need > 0 ? about : ""), list, label, make("p", { className: "quiet" }, "To give space, your system may ask for your password.")],
+    parts: [text(need > 0 ? about : ""), list, text(premise), label, make("p", { className: "quiet" }, "To give space, your system may ask for your password.")],
     read: () => ({ text: amount.value }),
+  };
+}
+
+/** @returns {Screen} */
+function alone() {
+  const [list, chosen] = choice([
+    [false, "Back up now all the same", "That helps if you delete a file by mistake."],
+    [true, "Wait for the first friend", ""],
+  ], false);
+  const [label, disk] = field("Or give space on another disk. Type a folder there", make("input", {}));
+  return {
+    title: "Until a friend joins",
+    parts: [text("Your backups would lie on the same disk as your files. That protects little: if the disk fails, both are gone."), list, label],
+    read: () => ({ yes: chosen(), text: disk.value }),
   };
 }
 
@@ -214,6 +228,8 @@ function screenOf(/** @type {Question} */ question) {
     case "recovery": return recovery(question);
     case "folders": return folders(question);
     case "space": return space(question);
+    case "alone": return alone();
+    case "harm": return yesOrNo("This takes room that a member uses", question.consequences, ["Go on", "Give as much as before"]);
     case "sheet": case "key": return paper(question);
     case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
     case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);

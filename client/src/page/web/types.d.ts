@@ -48,7 +48,7 @@ export interface Plan {
 
 export interface Outlook {
   need: number; is_measured: boolean; seconds: [number, number]; free: number; default: number;
-  may_give_nothing: boolean; prospects: { given: number; files: number; losses: number; limit: string | null }[];
+  premise: string; may_give_nothing: boolean; prospects: { given: number; files: number; losses: number; limit: string | null }[];
 }
 
 export interface Listed { name: string; time_ms: number; bytes: number; folders: string[]; remark: string | null }
@@ -56,6 +56,7 @@ export interface Listed { name: string; time_ms: number; bytes: number; folders:
 /** See `machine/ways/guide.rs`. */
 export type Question =
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
+  | { ask: "alone" } | { ask: "harm"; consequences: string }
   | { ask: "earlier"; name: string }
   | { ask: "words"; needs_address: boolean }
   | { ask: "computer"; computers: Listed[]; asks_which: boolean; replaces: boolean }

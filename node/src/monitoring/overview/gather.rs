@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::NodeId;
-use potluck_proto::planner::{Planner, Room};
-use potluck_proto::shares::{Disks, Shares};
+use potluck_proto::planner::Room;
+use potluck_proto::shares::Shares;
 use potluck_proto::verdict::{Answer, ClusterJudgement, Verdict};
 use potluck_proto::wire::{self, StatusReply, reply, request};
 use prost::Message;
@@ -131,10 +131,10 @@ impl Memory {
         let ClusterJudgement { overview, by_vault, vaults_without_quorum } =
             ClusterJudgement::of(&view.table, &view.ring, reports, narrowest);
         let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
-        let scheme = Planner::of(&view.table).scheme();
+        let scheme = view.club().scheme();
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
         let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
-        let shares = Shares::of(&view.table, &Disks::of(&view.table, scheme), books);
+        let shares = Shares::of(&view.table, &view.club().disks(), books).without_departed(&view.table, None);
         Gathered { overview, by_vault, vaults_without_quorum, planned, shares, pages: self.pages.clone(), view, at }
     }
 }

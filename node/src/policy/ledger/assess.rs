@@ -15,7 +15,7 @@ use crate::policy::census::{Answers, Census, Claim, has, shards};
 use crate::policy::grace::{self, Seen, Urgency};
 use crate::policy::locations::Judgement;
 use crate::policy::moves::Assessed;
-use crate::policy::plan::{Condition, Plan, StripeFacts, holders, plan};
+use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan};
 use crate::policy::reason::{Known, Lack, reason};
 use crate::policy::refusals;
 use crate::policy::scores::Trust;
@@ -189,6 +189,10 @@ impl Ledger {
         if is_left_over {
             // Repair may still complete it, but nothing is at risk.
             plan.condition = Condition::Unconfirmed;
+        }
+        let has_no_taker = matches!(plan.hindrance, Some(Hindrance::Nodes | Hindrance::Room));
+        if has_no_taker && at.view.does_without_third_copy(scheme, scheme.n() - plan.missing) {
+            plan.condition = Condition::Whole;
         }
         let turn = plan.leaders.iter().position(|node| *node == at.view.me);
         let first = plan.leaders.first().copied().unwrap_or(at.view.me);

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::Ledger;
+use crate::membership::View;
 use crate::policy::agenda::Cause;
 use crate::policy::budget::shard_cost;
 use crate::policy::census::Census;
@@ -284,6 +285,8 @@ impl Ledger {
         let is_free = |node: &NodeId| known.shards.iter().all(|(holder, _)| holder != node);
         let stuck = (lacking > 0 && !self.window.takers.iter().any(is_free))
             .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
+        let is_enough = stuck.is_some() && at.view.does_without_third_copy(scheme, there);
+        let condition = if is_enough { Condition::Whole } else { condition };
         let work = match () {
             () if at.leaving && is_here => Some(Work::Move),
             () if lacking > 0 && stuck.is_none() => Some(Work::Repair),
@@ -327,6 +330,20 @@ impl Ledger {
 }
 
 impl Inventoried {
+    /// The bytes of the local shards that a node earlier in the stripe's walk holds too.
+    pub(crate) fn copied_bytes(&self, view: &View) -> u64 {
+        let is_copy = |index: usize| {
+            let is_shared = self.shards.iter().any(|(node, other)| *node != view.me && *other == index);
+            // A node that lists every shard of its owner's stripes must not make them free.
+            let is_modest = |node| node == view.me || self.shards.iter().filter(|it| it.0 == node).count() == 1;
+            let holds = |node: &NodeId| self.shards.contains(&(*node, index)) && is_modest(*node);
+            let first = || view.ring.walk_stripe(&self.stripe, self.held.scheme).iter().find(holds);
+            is_shared && first().is_some_and(|node| node != view.me)
+        };
+        let copies = self.shards.iter().filter(|(node, index)| *node == view.me && is_copy(*index));
+        copies.count() as u64 * u64::from(self.held.len)
+    }
+
     /// Sorts the shards by their holders' places in the walk, but the holders of several last. Returns whether no shard
     /// has two holders, and no holder two shards.
     fn sort_along(&mut self, walk: &[NodeId]) -> bool {

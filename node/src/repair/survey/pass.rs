@@ -19,6 +19,7 @@ use crate::policy::counts::Counts;
 use crate::policy::ledger::Inventoried;
 use crate::repair::departure;
 use crate::store::Held;
+use crate::vaults::shares::Uncharged;
 
 /// The pause between two passes, for each shard held: while things change, and while they do not.
 const PAUSE_A_SHARD: Duration = Duration::from_micros(200);
@@ -113,6 +114,7 @@ impl Survey<'_> {
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }
+        let mut uncharged = Uncharged::new(&at.view);
         // From where the last pass ran out of room to the end, then from the beginning to there.
         for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
             loop {
@@ -122,14 +124,25 @@ impl Survey<'_> {
                 after = Some(*last);
                 for (stripe, held) in page.iter().filter(|(stripe, held)| !core.sweeps.is_given_up(stripe, held)) {
                     ledger.note_live(&at, *stripe, held);
+                    let is_first_form =
+                        held.iter().any(|it| it.scheme.m() == 0) && core.sweeps.is_waiting(stripe, held);
+                    if is_first_form {
+                        held.iter().for_each(|shard| uncharged.add_first_form(shard));
+                    }
                     match is_trusted.then(|| inventoried(core, &at.view, *stripe, held)).flatten() {
-                        Some(known) => ledger.triage(&at, known, is_full),
+                        Some(known) => {
+                            if !is_first_form {
+                                uncharged.add(known.held.vault, known.copied_bytes(&at.view));
+                            }
+                            ledger.triage(&at, known, is_full);
+                        }
                         None => ledger.visit(&at, *stripe),
                     }
                 }
                 tokio::task::yield_now().await;
             }
         }
+        *core.shares.uncharged.lock() = uncharged;
         for stripe in ledger.draw() {
             let known = inventoried(core, &at.view, stripe, &core.store.held(&stripe));
             known.into_iter().for_each(|known| ledger.admit(&at, known, is_full));

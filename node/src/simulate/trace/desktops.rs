@@ -5,10 +5,12 @@
 
 use std::time::Duration;
 
+use potluck_proto::planner::REPLACEMENT;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
 use super::Trace;
+use crate::simulate::CLUB;
 
 /// The shape, and the scale in seconds, of a session and of an absence. Their means are 60 and 14 hours.
 const UP: (f64, f64) = (0.55, 35.30 * 3600.0);
@@ -33,7 +35,8 @@ impl Trace {
                 now = end + draw(AWAY);
             }
             trace.sessions.push(sessions);
-            births.extend((death < trace.end).then_some(death));
+            let birth = death.saturating_add(if nodes <= CLUB { REPLACEMENT.as_secs() } else { 0 });
+            births.extend((birth < trace.end).then_some(birth));
         }
         trace
     }

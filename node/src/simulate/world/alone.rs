@@ -19,10 +19,11 @@ impl World<'_> {
         let stripe = Stripe { unreadable: None, look: None, taken: false, ..self.stripes[number].clone() };
         let nodes = self.nodes.iter().map(|node| Node { held: Vec::new(), job: None, queue: BTreeSet::new(), ..*node });
         let is_small = self.members() < 2 * self.model.scheme.n();
+        let replacements = self.events.iter().filter(|Reverse((_, _, event))| matches!(event, Event::Replace));
         let mut world = Self {
             model: self.model,
             rng: self.rng.clone(),
-            events: BinaryHeap::new(),
+            events: BinaryHeap::from_iter(replacements.cloned()),
             nodes: nodes.collect(),
             ring: self.ring.clone(),
             present: self.present.clone(),

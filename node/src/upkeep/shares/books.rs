@@ -22,9 +22,14 @@ impl Core {
     pub(crate) fn books(&self) -> Option<Books> {
         let Sample { taken, mut earned } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
+        let present = earned.clone();
         history.raise(&mut earned);
         let taken = taken.into_iter().map(|(vault, bytes)| Taken { vault, bytes, daily: history.daily(vault) });
-        let earned = earned.into_iter().map(|(member, bytes)| Earned { member, bytes });
+        let earned = earned.into_iter().map(|(member, bytes)| Earned {
+            member,
+            bytes,
+            raised: bytes - present.get(&member).unwrap_or(&0),
+        });
         Some(Books { taken: largest(taken.collect(), |it| it.bytes), earned: largest(earned.collect(), |it| it.bytes) })
     }
 
@@ -42,18 +47,20 @@ impl Core {
     }
 
     fn sample(&self, view: &View) -> Option<Sample> {
-        let disks = view.table.has_shares().then(|| self.shares.disks(view))?;
+        let disks = view.table.has_shares().then(|| view.club().disks())?;
         let stripes_a_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
         let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
+        let usual = self.scores.usual_uptime(self.attendance.percent().map(|percent| f64::from(percent) / 100.0));
         for record in view.table.members() {
             let usable = disks.usable(&record.node());
-            let merit = self.scores.merit(&record.node(), usable as f64 * stripes_a_byte >= AUDITED_FROM);
-            // A machine that takes nothing more gives what it holds, whatever it offers.
-            let real = if record.full { record.used().saturating_add(record.weight() / FILL_PARTS) } else { usable };
+            let merit = self.scores.merit(&record.node(), usable as f64 * stripes_a_byte >= AUDITED_FROM, usual);
+            // A machine that takes nothing more gives what it holds, whatever it offers. Shares fill four fifths.
+            let held = record.used().saturating_add(record.weight() / FILL_PARTS);
+            let real = if record.full { held.saturating_add(held / 4) } else { usable };
             let sum = earned.entry(member_mark(record.cert.zone())).or_default();
             *sum = sum.saturating_add((usable.min(real) as f64 * merit) as u64);
         }
-        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.store.owned(&cert.vault())));
+        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.charged(&cert.vault())));
         Some(Sample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
     }
 }

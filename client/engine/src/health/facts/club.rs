@@ -32,7 +32,12 @@ pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wir
         let (made_ms, tells_club) = known.entry(VaultId::from_slice(&last.vault)).or_default();
         (*made_ms, *tells_club) = (last.made_ms.max(*made_ms), last.tells_club);
     }
-    for vault in table.vaults().map(|cert| cert.vault()).filter(|vault| !table.ends(vault)) {
+    let has_left = |vault: &VaultId| {
+        let is_listed = |zone: &str| overview.members.iter().any(|machine| machine.zone == zone);
+        table.has_departed(vault) && table.owner(vault).is_some_and(|owner| !is_listed(&owner.zone))
+    };
+    let is_member = |vault: &VaultId| !table.ends(vault) && (*vault == session.vault_id() || !has_left(vault));
+    for vault in table.vaults().map(|cert| cert.vault()).filter(is_member) {
         let zone = table.owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
         let (member, (made_ms, tells_club)) =
             (members.entry(zone).or_default(), known.remove(&Some(vault)).unwrap_or_default());

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use potluck_proto::id::DeviceId;
 
 use crate::health::policy::ProblemKind;
-use crate::nightly::{AgentFile, Hold, Journal, Record, Settings};
+use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
 use crate::session::{Choices, Copies, Lineage, RecoveryStanding, VaultFolder};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
@@ -28,6 +28,7 @@ pub struct LocalFacts {
     pub(crate) settings_flaw: Option<String>,
     pub(crate) recovery: Option<RecoveryStanding>,
     pub(crate) is_shutting_out: bool,
+    pub(crate) waits_for_first_friend: bool,
     pub(crate) lineage: Lineage,
     pub(crate) words_checked_ms: Option<u64>,
     pub(crate) copies: Copies,
@@ -52,6 +53,7 @@ impl LocalFacts {
             settings_flaw: settings.err().map(|why| why.to_string()),
             recovery: vault.recovery_standing(),
             is_shutting_out: vault.shut_out_file().exists(),
+            waits_for_first_friend: waits_for_first_friend(vault),
             lineage: Lineage::of(vault),
             words_checked_ms: vault.words_checked_ms(),
             copies: Copies::of(vault),

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use potluck_proto::club::Club;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::member::{MemberTable, SignedRecord};
+use potluck_proto::member::{Aged, MemberTable};
 use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
-use potluck_proto::shares::{Disks, Shares};
+use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{Member, MissingQuorum, Overview, State, Verdict};
 use potluck_proto::wire::StatusReply;
@@ -24,7 +25,7 @@ pub struct Reports {
     pub overview: Overview,
     /// Members and former members, by zone and id.
     pub nodes: Vec<NodeStatus>,
-    /// How new data is coded. Without a vault it is the planner's choice.
+    /// How new data is coded. Without a vault it is the club's scheme.
     pub scheme: Scheme,
     /// One zone may hold more of a stripe than the scheme allows.
     pub few_zones: bool,
@@ -42,6 +43,7 @@ pub struct Reports {
     #[doc(hidden)]
     pub missing_quorum: Option<MissingQuorum>,
     pub(crate) room: Room,
+    pub(super) club: Club,
     labels: BTreeMap<NodeId, String>,
 }
 
@@ -61,13 +63,10 @@ impl Reports {
         let heard: BTreeMap<_, _> = replies(&nodes).collect();
         let room = Room::of(table, scheme, |node| heard.get(node).copied());
         let odds = Planner::odds_in(table, heard.values().copied(), scheme);
-        let books = heard.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
-        let shares = Shares::of(table, &Disks::of(table, Planner::of(table).scheme()), books);
-        // Only the founder's certificate has no limit. Another node has the key if it was restored there.
-        let governs =
-            |it: &SignedRecord| it.cert.capacity_limit() == 0 || heard.get(&it.node()).is_some_and(|it| it.governs);
-        let inviters = table.members().filter(|it| governs(it) || table.mandate(&it.node()).is_some());
-        let (inviters, open) = (inviters.map(SignedRecord::node).collect(), table.open_doors());
+        let club = Club::of(table, &Aged::default()).with_reports(table, replies(&nodes));
+        let shares = shares(table, &club, &nodes).without_departed(table, None);
+        let inviters = club.inviters().collect();
+        let open = table.open_doors();
         Self {
             cluster: table.cluster(),
             shares,
@@ -81,6 +80,7 @@ impl Reports {
             own: None,
             missing_quorum: None,
             room,
+            club,
             labels: table.labels(),
         }
     }
@@ -90,6 +90,10 @@ impl Reports {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
         let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
+        // This device knows which machines it has vetted.
+        reports.club = Club::clone(&session.cluster().members().club()).with_reports(&view.table, reports.replies());
+        reports.shares =
+            shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
         reports.own =
             Overview::for_owner(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id());
         let replicas = view.ring.head_replicas(&session.vault_id());
@@ -99,6 +103,7 @@ impl Reports {
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
         reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(older.rebuild_ms);
+        reports.odds.replacement_ms = reports.odds.replacement_ms.max(older.replacement_ms);
         Ok(reports)
     }
 
@@ -143,4 +148,9 @@ impl Reports {
 
 fn replies(nodes: &[NodeStatus]) -> impl Iterator<Item = (NodeId, &StatusReply)> {
     nodes.iter().filter_map(|node| Some((node.node, node.reply()?)))
+}
+
+fn shares(table: &MemberTable, club: &Club, nodes: &[NodeStatus]) -> Shares {
+    let books = replies(nodes).filter_map(|(node, status)| Some((node, status.books.as_ref()?)));
+    Shares::of(table, &club.disks(), books)
 }

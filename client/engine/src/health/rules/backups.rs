@@ -79,7 +79,8 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
 
     // Backups wait for a recovery, so their time counts from its end.
     let due_ms = good_ms.max(facts.local.recovery.as_ref().and_then(|it| it.ended_ms).filter(is_past).unwrap_or(0));
-    let waits = job.awaits_recovery || (job.is_nightly && facts.local.is_recovering());
+    let waits =
+        job.awaits_recovery || (job.is_nightly && (facts.local.is_recovering() || facts.local.waits_for_first_friend));
     if let Some(age) = overdue(due_ms, 0, facts.now_ms).filter(|_| !waits) {
         let why = match facts.local.hold {
             _ if !job.is_nightly => "If that profile is to run no more, remove or rename its file.".into(),

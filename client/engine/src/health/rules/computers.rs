@@ -44,6 +44,11 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
             .advise("Backups begin after that.")
             .offer(Remedy::Recover);
     }
+    if local.waits_for_first_friend {
+        list.add(ProblemKind::Unsaved, "your backups wait for the first friend, as you have chosen")
+            .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
+            .offer(Remedy::Invite);
+    }
     if local.recovery.as_ref().is_some_and(|it| it.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
             .advise("Switch it on, and run 'potluck agent now' there.")
@@ -89,6 +94,7 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
                 .offer(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
         } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
             && !list.has(&LATE)
+            && !facts.local.waits_for_first_friend
         {
             // The runs seem to succeed, but the vault is the better witness.
             list.add(ProblemKind::Stopped, text).since(last_ms + OVERDUE_MS).offer(run(job));
@@ -113,7 +119,7 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
 pub(super) fn unsaved(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(computer) = &facts.computer else { return };
     let job = facts.scheduled.first();
-    if (computer.restores_only && job.is_none()) || facts.local.is_recovering() || list.has(&LATE) {
+    if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::Unsaved]) || list.has(&LATE) {
         return;
     }
     let text = match computer.backed_up_ms.map(|ms| overdue(ms, BY_HAND_MS - OVERDUE_MS, facts.now_ms)) {

@@ -24,7 +24,15 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
     {
         let away = Vec::from_iter(quorum.away.iter().map(|node| reports.label(*node))).join(", ");
         let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.needed, quorum.up);
-        list.add(ProblemKind::Quorum, text).advise(format!("Ask their owners to switch these on: {away}."));
+        let problem = list.add(ProblemKind::Quorum, text);
+        match quorum.away[..] {
+            [node] if quorum.up == 1 => problem
+                .advise(format!(
+                    "Have {away} switched on. If it is gone for good, say so on the machine that still runs."
+                ))
+                .offer(Remedy::RetireMachine { node }),
+            _ => problem.advise(format!("Ask their owners to switch these on: {away}.")),
+        };
     }
     let stored = facts.answer_on_stored();
     let kind = match stored.answer {
@@ -53,6 +61,13 @@ pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
                 .add(ProblemKind::Unread, "some changes of this vault cannot be read now")
                 .by_absence(facts.may_miss_a_node())
                 .offer(Remedy::Check),
+            StateFault::Behind => list
+                .add(
+                    ProblemKind::Behind,
+                    "too many nodes were lost at once: commits that were acknowledged may be missing",
+                )
+                .advise("Backups go on, but nothing is pruned. Wait if those machines may come back.")
+                .offer(Remedy::AcceptLoss),
             StateFault::Emptied if facts.forgotten == Some(0) => {
                 list.add(ProblemKind::Emptied, EMPTIED).advise("'potluck backup FOLDER' fills it again.")
             }
@@ -113,16 +128,28 @@ pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 impl Status {
-    /// Giving more space helps only where a share is the limit.
+    /// Giving more space helps only where a share is the limit, and the other disks can match it.
     pub(super) fn more_room(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
-        if has_share && self.room() == self.room_by_quota() { Remedy::GiveSpace } else { Remedy::ByHand }
+        match &self.outlook.roomier {
+            _ if has_share && self.room() == self.room_by_quota() && !self.outlook.is_limited_by_others => {
+                Remedy::GiveSpace
+            }
+            Some(offer) => Remedy::ChooseScheme { scheme: offer.scheme },
+            None => Remedy::ByHand,
+        }
     }
 
     /// What to do about short room. Room can return by itself, even between a backup and its notice.
     pub(super) fn ways_to_room(&self) -> String {
         let until_ms = self.guard.as_ref().and_then(|guard| guard.waiting_until_ms);
         let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
-        format!("You can keep less, ask for a larger quota, or give more.{}", returning.unwrap_or_default())
+        let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
+        let ways = match has_share && self.outlook.is_limited_by_others {
+            true => "You can keep less, or have the members with the smallest disks give more.",
+            false => "You can keep less, ask for a larger quota, or give more.",
+        };
+        let roomier = self.outlook.roomier.as_ref().map(|offer| format!(" {}", super::club::terms(offer)));
+        format!("{ways}{}{}", returning.unwrap_or_default(), roomier.unwrap_or_default())
     }
 }

@@ -29,6 +29,9 @@ pub struct Choices {
     /// `--thin off` was given here, so no other computer thins out this one's backups either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
+    /// The nightly backups begin when the club has a second machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_friend: bool,
 }
 
 impl Choices {

@@ -54,6 +54,7 @@ const SWEEP_LOCK: &str = "sweep.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
 const NIGHTLY: &str = "nightly";
+const WIDEST: &str = "widest.json";
 
 /// The folder of the catalog.
 pub(crate) const CATALOG: &str = "catalog";
@@ -519,7 +520,17 @@ impl VaultFolder {
     /// The weakest scheme that this device or its nightly device knows of, on a ring of `nodes`.
     pub(crate) fn weakest_coded(&self, nodes: usize) -> Option<Scheme> {
         let known = [self.clone()].into_iter().chain(self.nightly_device()).filter_map(|it| it.profile().ok()?.coded);
-        known.min_by_key(|scheme| strength(*scheme, nodes))
+        let too_wide = self.widest_coded().filter(|scheme| scheme.n() > nodes);
+        known.chain(too_wide).min_by_key(|scheme| strength(*scheme, nodes))
+    }
+
+    /// The scheme with the largest k that this computer knows of. It becomes the weakest when the club shrinks.
+    pub(in crate::session) fn widest_coded(&self) -> Option<Scheme> {
+        self.computers_note::<String>(WIDEST).parse().ok()
+    }
+
+    pub(in crate::session) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
+        self.owners_or_own().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
     }
 
     /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.

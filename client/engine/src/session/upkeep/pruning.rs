@@ -87,10 +87,21 @@ pub struct Pruned {
 impl Session {
     /// The bytes that backups have added within the last delay. It is 0 if the snapshots cannot be listed.
     pub(crate) async fn growth_in_one_delay(&self, state: &State) -> u64 {
+        self.added_in_one_delay(state).await.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The same without the largest backup, which may be the first.
+    pub(crate) async fn steady_growth(&self, state: &State) -> u64 {
+        let mut added = self.added_in_one_delay(state).await;
+        added.sort_unstable();
+        added.into_iter().rev().skip(1).fold(0, u64::saturating_add)
+    }
+
+    async fn added_in_one_delay(&self, state: &State) -> Vec<u64> {
         let since_ms = self.now_ms().saturating_sub(self.guard().delay.as_millis() as u64);
         let (kept, _) = self.snapshots_that_are_listed(state).await.unwrap_or_default();
         let lately = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
-        lately.map(|kept| kept.snapshot.new_bytes).fold(0, u64::saturating_add)
+        lately.map(|kept| kept.snapshot.new_bytes).collect()
     }
 }
 

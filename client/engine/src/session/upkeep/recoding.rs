@@ -22,8 +22,10 @@ pub struct Weak {
     pub bytes: u64,
     /// Unreadable tree parts. The data below them may be weak too.
     pub unread: u64,
-    /// The weakest scheme among the stripes that were passed over, if it is weaker than that of new data.
+    /// The weakest scheme among the stripes that were passed over, and of new data.
     pub(crate) rest: Option<Scheme>,
+    /// The scheme with the largest k among all stripes.
+    pub(crate) widest: Option<Scheme>,
 }
 
 impl Weak {
@@ -52,13 +54,17 @@ pub(in crate::session) async fn weak(
     // An unknown stripe counts as the weakest, so that it is either moved or reported.
     let survived = |scheme: Option<Scheme>| scheme.map(|scheme| losses_survived(scheme, nodes));
     let mut found = Vec::new();
+    let mut weakest = session.signed_as(goal);
+    let mut widest = None;
     let mut take = |stripe, live, facts: Option<Facts>| {
         let scheme = facts.map(|facts| facts.scheme);
-        let is_too_wide = scheme.is_some_and(|it| it.n() > nodes) && survived(scheme) == Some(goal.m());
+        weakest = if scheme == Some(goal) { goal } else { weakest };
+        widest = widest.into_iter().chain(scheme).max_by_key(|scheme| scheme.k());
+        let is_too_wide = scheme.is_some_and(|it| it.k() > 1 && it.n() > nodes) && survived(scheme) == Some(goal.m());
         found.extend((is_too_wide || survived(scheme) < Some(goal.m())).then_some((scheme, stripe, live)));
     };
     session.each_stripe(&needed, &mut take).await;
-    let mut weak = Weak { unread: needed.broken.len() as u64, ..Weak::default() };
+    let mut weak = Weak { unread: needed.broken.len() as u64, widest, ..Weak::default() };
     drop(needed);
     found.sort_unstable_by_key(|(scheme, stripe, _)| (survived(*scheme), *stripe));
     for (scheme, stripe, live) in found {
@@ -73,6 +79,7 @@ pub(in crate::session) async fn weak(
             weak.rest = weak.rest.or(scheme);
         }
     }
+    weak.rest.get_or_insert(weakest);
     Ok(weak)
 }
 
@@ -104,7 +111,9 @@ pub(in crate::session) fn set_coded(session: &Session, scheme: Scheme) -> Result
 
 impl Session {
     /// Records the weakest scheme that a recode has left, also for this machine's nightly device.
-    pub(crate) fn set_recoded(&self, scheme: Scheme) -> Result<(), SessionError> {
+    pub(crate) fn set_recoded(&self, left: &Weak) -> Result<(), SessionError> {
+        let scheme = left.rest.unwrap_or(self.scheme());
+        self.folder().set_widest_coded(left.widest.unwrap_or(scheme))?;
         if let Some(nightly) = self.folder().nightly_device() {
             nightly.set_profile(&home::VaultSettings { coded: Some(scheme), ..nightly.profile()? })?;
         }

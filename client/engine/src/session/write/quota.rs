@@ -2,6 +2,7 @@
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::member::FILL_PARTS;
 use potluck_proto::planner::{Planner, free_on, room_for_shards};
 use potluck_proto::stripe::Scheme;
 
@@ -15,6 +16,12 @@ const MOVED_ABOVE: u64 = 8 << 20;
 
 /// A nightly recode leaves one part in so many of the quota and of the cluster's room.
 const KEPT_FREE: u64 = 3;
+
+/// The same for a recode that is urgent, or that frees as much as it takes.
+const KEPT_AT_LEAST: u64 = 10;
+
+/// Padding and the nodes' logs take one part in so many of the room on the disks.
+const WASTED: u64 = 10;
 
 /// Large files that do not all fit leave one part in so many of the quota, for the small files of the next nights.
 const RESERVED: u64 = 50;
@@ -57,12 +64,14 @@ impl Quota {
         }
     }
 
-    /// File bytes that may go from an `old` scheme to a `new` one unasked. Data that does not grow by it needs the room
-    /// only until the prune.
-    fn room_to_recode(self, old: Scheme, new: Scheme) -> u64 {
+    /// File bytes that may go from an `old` scheme to a `new` one unasked, while backups add `growth`. Data that does
+    /// not grow by it needs the room only until the prune, and data without parity is urgent.
+    fn room_to_recode(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         let grows = new.n() * old.k() > old.n() * new.k();
-        let kept = if grows { self.limit } else { self.limit.saturating_sub(self.used) } / KEPT_FREE;
-        Self { limit: self.limit - kept, ..self }.room(new)
+        let kept = self.limit / if grows && old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
+        // A first backup that took many nights looks like fast growth.
+        let growth = growth.min(Self { used: 0, ..self }.room(new) / KEPT_FREE);
+        Self { limit: self.limit - kept, ..self }.room(new).min(self.room(new).saturating_sub(growth))
     }
 }
 
@@ -103,6 +112,11 @@ impl Session {
         room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.scheme())
     }
 
+    /// File bytes that large files leave on the disks, for all members' small files.
+    pub(crate) fn reserve_on_disks(&self) -> u64 {
+        Planner::of(&self.cluster().members().table()).room(self.scheme_for_now()) / RESERVED
+    }
+
     fn rooms_by_records(&self) -> Vec<u64> {
         let table = self.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
@@ -128,16 +142,29 @@ pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) 
 
 impl Session {
     /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
-    /// Old data stays where it is while machines are vetted.
-    pub(crate) async fn room_to_recode(&self) -> u64 {
-        if self.cluster().members().has_elders() {
+    /// Data with parity stays where it is while machines are vetted.
+    pub(crate) async fn room_to_recode(&self, growth: u64) -> u64 {
+        let old = self.weakest_known();
+        if old.m() > 0 && self.cluster().members().has_elders() {
             return 0;
         }
         let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
-        let by_quota = quota.map(|quota| quota.room_to_recode(self.weakest_known(), scheme));
-        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(Planner::of(&table).room(scheme) / KEPT_FREE);
+        let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
+        let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
+        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
+    }
+
+    /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
+    pub(crate) async fn room_if_tight(&self, new: u64) -> Option<u64> {
+        let scheme = self.scheme_for_now();
+        let unsure = Planner::of(&self.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
+        let after_waste = |free| room_for_puts(free, scheme) / WASTED * (WASTED - 1);
+        if new.saturating_add(unsure) <= after_waste(self.rooms_by_records()) {
+            return None;
+        }
+        Some(after_waste(rooms(&self.cluster().status().await)))
     }
 
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
@@ -234,9 +261,19 @@ mod tests {
     #[test]
     fn a_nearly_used_share_stops_only_a_recode_that_takes_more_of_it() {
         let room = |k, m| {
-            Quota { limit: 1500, used: 1200 }.room_to_recode(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap())
+            Quota { limit: 1500, used: 1200 }.room_to_recode(Scheme::new(k, m).unwrap(), Scheme::new(2, 3).unwrap(), 0)
         };
-        assert_eq!([room(1, 2), room(2, 2)], [80, 0]);
+        assert_eq!([room(1, 2), room(2, 2)], [60, 0]);
+    }
+
+    #[test]
+    fn night_after_night_a_recode_leaves_the_room_of_the_next_backups() {
+        let [old, new] = [0, 1].map(|m| Scheme::new(1, m).unwrap());
+        for (growth, left) in [(0, 100), (250, 250)] {
+            let mut quota = Quota { limit: 2000, used: 900 };
+            (0..30).for_each(|_| quota.used += 2 * quota.room_to_recode(old, new, growth));
+            assert_eq!(quota.room(new), left);
+        }
     }
 
     #[test]

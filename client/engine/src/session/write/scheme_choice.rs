@@ -38,8 +38,10 @@ fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
 
 /// Whether `taken` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
 fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
-    let suggested =
-        |nodes| [scheme::default_scheme(nodes, ASSUMED_UPTIME), Planner::of_equals(nodes, ASSUMED_UPTIME).scheme()];
+    let suggested = |nodes| {
+        let planner = Planner::of_equals(nodes, ASSUMED_UPTIME);
+        [scheme::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
+    };
     match chosen {
         Some(chosen) => taken != chosen && taken == spine_scheme(chosen),
         None => (1..=nodes.min(DIFFERENT)).flat_map(suggested).any(|scheme| taken == spine_scheme(scheme)),
@@ -91,6 +93,18 @@ pub(in crate::session) async fn record_scheme(session: &Session) -> Result<(), S
 }
 
 impl Session {
+    /// The scheme that stripes name if they are stored with this one. A quota keeps no room for a later third copy.
+    pub(crate) fn signed_as(&self, scheme: Scheme) -> Scheme {
+        let members = self.cluster().members();
+        let has_quota = members.table().vault(&self.vault_id()).is_some_and(|cert| cert.quota() > 0);
+        let club = members.club();
+        if scheme == club.scheme() && self.chosen_scheme().is_none() && !has_quota {
+            club.signed_scheme()
+        } else {
+            scheme
+        }
+    }
+
     /// Adopts the choice recorded in the vault.
     pub(in crate::session) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
         self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })

@@ -146,6 +146,7 @@ enum Kept {
 pub(in crate::session) struct Upload {
     destination: Arc<Destination>,
     writer: pack::Writer,
+    scheme: Scheme,
     data: Lane,
     spine: Lane,
     /// A newer sweep has appeared since the start, so known chunks may be condemned.
@@ -180,13 +181,20 @@ pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionErro
 pub(in crate::session) type Moving = JoinHandle<Result<ReadyChunk, SessionError>>;
 
 impl Upload {
-    pub(super) fn new(destination: Destination, writer: pack::Writer, scheme: Scheme) -> Result<Self, SessionError> {
+    /// Its stripes name the `signed` scheme, and take the room of the other.
+    pub(super) fn new(
+        destination: Destination,
+        writer: pack::Writer,
+        scheme: Scheme,
+        signed: Scheme,
+    ) -> Result<Self, SessionError> {
         let keys = destination.keys.clone();
-        let schemes = [scheme, pack::spine_scheme(scheme)];
+        let schemes = [signed, pack::spine_scheme(signed)];
         let [data, spine] = Packer::pair(schemes[0], schemes[1]);
         let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, contents: Contents::default() };
         Ok(Self {
             writer,
+            scheme,
             data: lane(schemes[0], data),
             spine: lane(schemes[1], spine),
             swept: false,
@@ -478,7 +486,7 @@ impl Upload {
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         let Destination { cluster, keys, .. } = &*self.destination;
-        let (scheme, open) = (self.data.scheme, self.data.packer.open_len() + self.beside.load(Ordering::Relaxed));
+        let (scheme, open) = (self.scheme, self.data.packer.open_len() + self.beside.load(Ordering::Relaxed));
         self.allowance = Allowance::ask(cluster, keys.vault(), scheme, open).await;
         if !self.allowance.take(bytes)
             && let Allowance::Left(_, quota) = self.allowance
@@ -515,7 +523,7 @@ impl Upload {
         let sent = self.board.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
-        let (waiting, scheme) = (self.board.fates.lock().under_way + self.data.packer.open_len(), self.data.scheme);
+        let (waiting, scheme) = (self.board.fates.lock().under_way + self.data.packer.open_len(), self.scheme);
         progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
     }
 
@@ -626,7 +634,7 @@ impl Upload {
 
     /// The scheme of data stripes.
     pub(in crate::session) fn scheme(&self) -> Scheme {
-        self.data.scheme
+        self.scheme
     }
 
     /// The totals since the last call.

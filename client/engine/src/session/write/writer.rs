@@ -162,7 +162,8 @@ impl Session {
         self.can_store(scheme).await?;
         let signer =
             pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: sweep };
-        let mut upload = Upload::new(Destination::of(self), signer, scheme)?;
+        let signed = self.signed_as(scheme);
+        let mut upload = Upload::new(Destination::of(self), signer, scheme, signed)?;
         let mut own = self.own_lane(&heads.heads);
         own.splice(..0, former);
         let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
@@ -192,8 +193,13 @@ impl Session {
         }
         let (coded, nodes) =
             (self.inner.profile().coded.unwrap_or(self.scheme()), self.cluster().members().ring().len());
-        if strength(scheme, nodes) < strength(coded, nodes) || self.holds_nothing(&base).await? {
-            self.set_coded(scheme)?;
+        if strength(signed, nodes) < strength(coded, nodes) || self.holds_nothing(&base).await? {
+            self.set_coded(signed)?;
+        }
+        if signed.k() > self.folder().widest_coded().map_or(1, Scheme::k)
+            && let Err(error) = self.folder().set_widest_coded(signed)
+        {
+            tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
         }
         Ok(Writer {
             session: self.clone(),

@@ -50,7 +50,7 @@ pub enum UploadError {
     OverQuota(SessionError),
     /// The nodes have no room for the changes. Removals do not wait for them.
     #[error(
-        "your friends' disks have no room for the mount's new data: ask for more space, move new files out of the \
+        "the machines' disks have no room for the mount's new data: ask for more space, move new files out of the \
          mount, or remove others and run 'potluck prune'"
     )]
     Full(SessionError),

@@ -82,8 +82,9 @@ pub(super) fn print_summary(
         screen.warn(format!("{} could not be read completely", human::count(unread, "path")));
     }
     if let Some((files, bytes)) = without_room {
+        let limit = if stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
         screen.warn(format!(
-            "the vault's share or quota has no room for {} of {}; the rest is stored. Leave some folders out, or give \
+            "{limit} has no room for {} of {}; the rest is stored. Leave some folders out, or give \
              more space with 'potluck join --space'",
             human::count(files, "file"),
             human::size(bytes)

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use anyhow::bail;
 use potluck_node::identity::{self, IdentityError};
-use potluck_proto::member::Standing;
-use potluck_proto::planner::Planner;
+use potluck_proto::club::Club;
+use potluck_proto::member::{Aged, Standing};
 use potluck_proto::transport::CallError;
 
 use crate::cli::failure::{self, Missing, NotCertain};
@@ -33,5 +33,5 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
         Some(NodeStatus { node, record: (**record).clone(), standing, answer })
     });
     let ring = table.ring();
-    Ok(Reports::new(&table, &ring, nodes.collect(), Planner::of(&table).scheme(), None))
+    Ok(Reports::new(&table, &ring, nodes.collect(), Club::of(&table, &Aged::default()).scheme(), None))
 }

@@ -100,7 +100,8 @@ impl Pass<'_> {
 
     pub(super) fn lacks_room(&mut self, found: &Found) {
         if self.lacks(GapKind::Room, &found.path, Some(found.size())) {
-            self.leave_out(&found.path, FileError::Unsupported("the vault's share or quota has no room for it".into()));
+            let limit = if self.stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
+            self.leave_out(&found.path, FileError::Unsupported(format!("{limit} has no room for it")));
         }
     }
 

@@ -23,7 +23,7 @@ const SMALL: u64 = 1 << 20;
 
 /// What is known of the room. All figures are bytes of files.
 pub(super) enum Room {
-    /// `on_cluster` is rough, so it only leads to a warning.
+    /// `on_cluster` is rough, so the nodes are asked before it counts.
     Unchecked {
         by_quota: u64,
         on_cluster: u64,
@@ -97,27 +97,33 @@ fn weights(session: &Session) -> Journal {
 }
 
 impl Pass<'_> {
-    /// Whether the vault's share or quota has room for a file that is to be read.
+    /// Whether the vault's share or quota, and the nodes, have room for a file that is to be read.
     pub(super) async fn fits(&mut self, found: &Found, writer: &Writer, parent: &Reader) -> Result<bool, SessionError> {
         let size = allocated_len(&found.metadata);
         if let Room::Unchecked { by_quota, on_cluster, reserve } = self.room {
             let files = parent.root.as_ref().map_or(0, |root| root.count);
             let unchecked = UNCHECKED.max(files.saturating_mul(UNCHECKED_PER_FILE).min(on_cluster / 16));
-            if self.opened.saturating_add(size) <= unchecked.min(by_quota / 16) {
+            if self.opened.saturating_add(size) <= unchecked.min(by_quota.min(on_cluster) / 16) {
                 self.opened += size;
                 return Ok(true);
             }
-            let (sizes, room) = (self.sizes_from(&found.key, parent).await?, by_quota - self.opened);
+            let sizes = self.sizes_from(&found.key, parent).await?;
             let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
+            let all_new = new.saturating_add(self.opened);
+            let on_disks = self.backup.session.room_if_tight(all_new).await.filter(|room| *room < by_quota);
+            let room = on_disks.unwrap_or(by_quota).saturating_sub(self.opened);
             self.room = Room::Enough;
             if new > room {
-                self.reporter.report(Event::QuotaShort { new: new.saturating_add(self.opened), room: by_quota });
+                self.reporter.report(match on_disks {
+                    Some(room) => Event::RoomShort { new: all_new, room },
+                    None => Event::QuotaShort { new: all_new, room: by_quota },
+                });
                 let journal = weights(self.backup.session);
                 if self.outweighs(&found.key, (new, room), &journal, (writer, parent)).await? {
+                    self.stats.meets_full_nodes = on_disks.is_some();
+                    let reserve = if on_disks.is_some() { self.backup.session.reserve_on_disks() } else { reserve };
                     self.room = Room::Short(Ration::of(&sizes, room, reserve), journal.into());
                 }
-            } else if new.saturating_add(self.opened) > on_cluster {
-                self.reporter.report(Event::RoomShort { new: new.saturating_add(self.opened), room: on_cluster });
             }
         }
         let allowed = match &mut self.room {

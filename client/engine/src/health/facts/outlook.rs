@@ -1,0 +1,74 @@
+//! What the club lacks, and what a person could choose for it.
+
+use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
+use potluck_proto::id::VaultId;
+use potluck_proto::member::MemberTable;
+use potluck_proto::stripe::Scheme;
+
+use super::reports::Reports;
+
+/// The club, as one member sees it.
+#[derive(Debug, Default)]
+pub(crate) struct ClubOutlook {
+    /// Its machines could carry more losses than its scheme does.
+    pub(crate) misses_goal: bool,
+    pub(crate) safer: Option<SchemeOffer>,
+    pub(crate) needed_disks: Option<NeededDisks>,
+    /// A larger disk would not raise this member's share.
+    pub(crate) is_limited_by_others: bool,
+    pub(crate) roomier: Option<SchemeOffer>,
+    /// The labels of the machines that cannot record a scheme.
+    pub(crate) outdated: Vec<String>,
+    pub(crate) lacks_inviter: bool,
+    /// This member has had a machine, and has none.
+    pub(crate) gives_nothing: bool,
+    /// The other members of that kind whose backups still take room.
+    pub(crate) departed: Vec<DepartedMember>,
+}
+
+#[derive(Debug)]
+pub(crate) struct SchemeOffer {
+    pub(crate) scheme: Scheme,
+    /// This member's room with it, in words.
+    pub(crate) price: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct DepartedMember {
+    pub(crate) name: String,
+    pub(crate) vault: VaultId,
+    pub(crate) taken_bytes: u64,
+}
+
+impl SchemeOffer {
+    fn of(club: &Club, own: &VaultId, scheme: Scheme) -> Option<Self> {
+        let members = club.foresee(&[Change::Choose(scheme)]).members;
+        Some(Self { scheme, price: members.iter().find(|member| member.vaults.contains(own))?.price() })
+    }
+}
+
+impl ClubOutlook {
+    pub(super) fn of(reports: &Reports, table: &MemberTable, own: VaultId) -> Self {
+        let club = &reports.club;
+        let offer = |scheme| SchemeOffer::of(club, &own, scheme);
+        let misses_goal = club.misses_goal();
+        let has_departed = |vault: &VaultId| table.has_departed(vault) && table.has_share(vault) && !table.ends(vault);
+        let others = reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&own));
+        let departed = others.filter_map(|account| {
+            let vault = account.vaults.iter().copied().find(has_departed)?;
+            Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
+        });
+        Self {
+            misses_goal,
+            safer: club.safer().and_then(offer),
+            needed_disks: misses_goal.then(|| club.disks_for_next_loss()).flatten(),
+            is_limited_by_others: !club.gains_by_giving(&own),
+            roomier: club.roomier(&own).and_then(offer),
+            outdated: outdated_nodes(table).map(|node| reports.label(node)).collect(),
+            // A machine that does not answer may have the cluster's key.
+            lacks_inviter: reports.inviters.is_empty() && reports.overview.stripes.silent == 0,
+            gives_nothing: has_departed(&own),
+            departed: departed.collect(),
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! A member of a club of two has lost its machine. The other machine alone is no quorum until the lost one is retired.
+
+use tokio::time::Instant;
+
+use super::{CLOSE_DEADLINE, FIRST_STATE_PAUSE, LOOK_TIME, contacts, stranger};
+use crate::cluster::join;
+use crate::session::{Environment, Session, SessionError};
+
+impl Session {
+    /// Retires this member's machine by the words, if that is one of two and absent. Returns its label then.
+    #[doc(hidden)]
+    pub async fn retire_own_machine(&self, env: &Environment) -> Result<Option<String>, SessionError> {
+        let table = self.cluster().members().table();
+        let Some(owner) = table.owner(&self.vault_id()).filter(|_| table.members().count() == 2) else {
+            return Ok(None);
+        };
+        let nodes = self.cluster().status_for_verdict().await;
+        let is_silent = |id| nodes.iter().any(|node| node.node == id && node.reply().is_none());
+        let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
+            return Ok(None);
+        };
+        let mut survivor = self.contacts();
+        survivor.retain(|contact| contact.node != lost.node());
+        let endpoint = stranger(env, self.secret()?, table.cluster())?;
+        let asked = async {
+            let survivor = contacts(env, &endpoint, &survivor).await?;
+            join::fetch_vault_without(&endpoint, table.cluster(), &survivor, Some(lost)).await
+        };
+        let asked = asked.await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        self.cluster().members().merge(&asked?.1);
+        if self.cluster().connect().await?.ring.contains(&lost.node()) {
+            return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
+        }
+        // The survivor takes a moment to become a quorum by itself.
+        let over = Instant::now() + LOOK_TIME;
+        while matches!(self.state_onwards().await, Err(SessionError::NoQuorum(_))) && Instant::now() < over {
+            tokio::time::sleep(FIRST_STATE_PAUSE).await;
+        }
+        Ok(table.labels().remove(&lost.node()))
+    }
+}

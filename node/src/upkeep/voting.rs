@@ -1,0 +1,83 @@
+//! Keeps this node's vote on the club's scheme current. [`potluck_proto::club`] has the rules.
+//!
+//! It reads the other nodes' books only while the table shows a better scheme that the members' data may stand against.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::club::Club;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::shares::gather;
+use crate::core::Core;
+use crate::membership::View;
+
+/// Shortest and longest time between two looks. Data and merits change without a word in the table.
+const PAUSE: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A move that the books have stood against is looked at again after this time, or with other machines.
+const RETRY: Duration = Duration::from_secs(600);
+
+/// If too few nodes have shown their books, they are asked again after this time.
+const UNANSWERED: Duration = Duration::from_secs(60);
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = follow(&core) => {}
+    }
+}
+
+async fn follow(core: &Core) {
+    let mut views = core.membership.watch();
+    let mut refused: Option<(Arc<View>, Instant)> = None;
+    // A vote must not count machines as vetted before their ages are read.
+    core.membership.ages_are_known().await;
+    loop {
+        if core.membership.view().table.records().nth(1).is_some() {
+            core.membership.informed().await;
+        }
+        let view = views.borrow_and_update().clone();
+        let mut club = view.club().clone();
+        refused.take_if(|(then, at)| {
+            at.elapsed() >= RETRY || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
+        });
+        let mut wait = INTERVAL;
+        if refused.is_none() && view.majority() && club.clone().move_if_harmless() {
+            match with_books(core, &view).await {
+                Some(informed) => {
+                    club = informed;
+                    refused = (!club.move_if_harmless()).then(|| (view.clone(), Instant::now()));
+                }
+                None => {
+                    tracing::debug!("too few nodes have shown their books for a new scheme");
+                    wait = UNANSWERED;
+                }
+            }
+        }
+        // Two processes with one key would supersede each other forever.
+        if core.membership.rival().is_none() && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
+            tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
+        }
+        if view.table.whereabouts(&view.me).is_some() {
+            sleep(PAUSE).await;
+        }
+        let _ = timeout(wait, views.changed()).await;
+    }
+}
+
+/// `None` unless most nodes have answered. While shares are off, there are no books to wait for.
+async fn with_books(core: &Core, view: &View) -> Option<Club> {
+    if !view.table.has_shares() {
+        return Some(view.club().clone());
+    }
+    let mut books = gather(core, view).await;
+    let counts = |node: &_| !view.has_elders() || view.is_vetted(node);
+    books.retain(|(node, _)| counts(node));
+    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| counts(node)).count();
+    are_enough.then(|| view.club().clone().with_books(&view.table, books.iter().map(|(node, books)| (*node, books))))
+}

@@ -1,0 +1,251 @@
+//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/club.md.
+//!
+//! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that harms
+//! nobody (`moves`). `change` foresees a change by the same rules. All of it is pure, and shares' arithmetic is the
+//! same as for the real accounts.
+
+mod change;
+mod moves;
+mod prospect;
+mod record;
+#[cfg(test)]
+mod tests;
+mod words;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use self::change::{Change, Consequences, MemberRoom, NeededDisks};
+pub use self::prospect::Prospect;
+pub use self::record::{ChoiceError, outdated_nodes};
+use crate::id::NodeId;
+use crate::member::{Aged, MemberTable, SchemeChoice, SignedRecord};
+use crate::planner::{Planner, copies, free_on};
+use crate::shares::{self, BOOKS_READ, Disk, Disks, Draft};
+use crate::stripe::Scheme;
+use crate::wire::{Books, StatusReply};
+
+/// How a club codes new data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Decision {
+    scheme: Scheme,
+    /// A club of one or two keeps room for the copies of so many machines. With 0 it keeps none.
+    awaited: u8,
+}
+
+impl From<Scheme> for Decision {
+    fn from(scheme: Scheme) -> Self {
+        Self { scheme, awaited: 0 }
+    }
+}
+
+/// For when a share is worked out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Horizon {
+    /// What a member has earned so far may be more than its machines earn from now on, and falls slowly.
+    AtFirst,
+    /// That has fallen.
+    Later,
+    /// The others have earned all that they can, too.
+    Sure,
+}
+
+/// The machines and members of a club, and its scheme.
+#[derive(Debug, Clone)]
+pub struct Club {
+    decision: Decision,
+    /// The nodes' votes decide. If not, the planner does at each change.
+    is_recorded: bool,
+    choice: Option<SchemeChoice>,
+    /// It has never had a second machine.
+    is_founding: bool,
+    has_shares: bool,
+    disks: Vec<Disk>,
+    /// Those on the ring.
+    machines: BTreeMap<NodeId, ClubMachine>,
+    members: Vec<Draft>,
+    /// The part of its usable space that each member has earned, by its zone.
+    merits: BTreeMap<String, f64>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct ClubMachine {
+    /// It is being vetted, and the others can do without it.
+    is_new: bool,
+    /// Bytes of shards.
+    held: u64,
+    is_full: bool,
+    is_hidden: bool,
+    invites: bool,
+    /// Bytes of files that its member was promised, once it has said so.
+    promised: Option<u64>,
+}
+
+impl Club {
+    /// The club as far as its table tells, for somebody who has known the `aged` machines for long.
+    #[must_use]
+    pub fn of(table: &MemberTable, aged: &Aged) -> Self {
+        let has_elders = aged.elders(table).is_some();
+        let machine = |record: &SignedRecord| {
+            let node = record.node();
+            let machine = ClubMachine {
+                is_new: has_elders && !aged.vets(table, &node),
+                held: record.used(),
+                is_full: record.full,
+                is_hidden: table.way(&node).is_hidden(),
+                // Only the founder's certificate has no limit.
+                invites: record.cert.capacity_limit() == 0 || table.mandate(&node).is_some(),
+                promised: record::vote_of(table, &node).map(|vote| vote.promised),
+            };
+            (node, machine)
+        };
+        let mut club = Self {
+            decision: copies(1).into(),
+            is_recorded: false,
+            choice: table.scheme_choice(),
+            is_founding: table.records().count() == 1,
+            has_shares: table.has_shares(),
+            disks: Disk::all(table),
+            machines: table.members().filter(|record| !record.leaving).map(machine).collect(),
+            members: Vec::new(),
+            merits: BTreeMap::new(),
+        };
+        club.members = shares::drafts(table, &club.disks(), &[]);
+        if let Some(recorded) = club.median_vote(table) {
+            club.decision = recorded;
+            club.is_recorded = true;
+        }
+        club.follow_machines();
+        club
+    }
+
+    /// Adds what the members take and have earned.
+    #[must_use]
+    pub fn with_books<'a>(mut self, table: &MemberTable, books: impl IntoIterator<Item = (NodeId, &'a Books)>) -> Self {
+        let books = Vec::from_iter(books.into_iter().take(BOOKS_READ));
+        let disks = self.disks();
+        let contributions = disks.contributions();
+        self.members = shares::drafts(table, &disks, &books);
+        for (node, held) in shares::held(&books) {
+            self.machines.entry(node).and_modify(|machine| machine.held = held);
+        }
+        for member in &self.members {
+            let Some((zone, own)) = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone)) else {
+                continue;
+            };
+            let merit = member.earning.map_or(shares::CREDIT, |earned| earned / own.usable.max(1.0));
+            self.merits.insert((*zone).into(), merit.min(1.0));
+        }
+        self
+    }
+
+    /// The same from the nodes' reports, which also say who has the cluster's key.
+    #[must_use]
+    pub fn with_reports<'a>(
+        mut self,
+        table: &MemberTable,
+        reports: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+    ) -> Self {
+        let mut books = Vec::new();
+        for (node, report) in reports {
+            books.extend(report.books.as_ref().map(|books| (node, books)));
+            if let Some((machine, record)) = self.machines.get_mut(&node).zip(table.record(&node)) {
+                machine.invites |= report.governs;
+                machine.held = report.used;
+                machine.is_full = free_on(record, Some(report)) == 0;
+            }
+        }
+        self.with_books(table, books)
+    }
+
+    /// The scheme for new data.
+    #[must_use]
+    pub fn scheme(&self) -> Scheme {
+        self.decision.scheme
+    }
+
+    /// The scheme that new stripes name. On two machines they name a third copy, so that repair can add it later.
+    #[must_use]
+    pub fn signed_scheme(&self) -> Scheme {
+        if self.machines.len() == 2 && self.decision.awaited == 3 { copies(3) } else { self.scheme() }
+    }
+
+    /// The scheme by which a put places a stripe that names this one.
+    #[must_use]
+    pub fn placed_as(&self, signed: Scheme) -> Scheme {
+        if signed == self.signed_scheme() { self.scheme() } else { signed }
+    }
+
+    /// What the shares are worked out from.
+    #[must_use]
+    pub fn disks(&self) -> Disks {
+        self.disks_for(self.decision)
+    }
+
+    /// The number of vetted machines, if some others are new and these can do without them.
+    #[must_use]
+    pub fn elders(&self) -> Option<usize> {
+        Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
+    }
+
+    /// The machines that can invite.
+    pub fn inviters(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.machines.iter().filter(|(_, machine)| machine.invites).map(|(node, _)| *node)
+    }
+
+    /// Whether some machine may be dialled from outside.
+    #[must_use]
+    pub fn has_way_in(&self) -> bool {
+        self.machines.values().any(|machine| !machine.is_hidden)
+    }
+
+    fn disks_for(&self, decision: Decision) -> Disks {
+        let machines = self.machines.len();
+        // The survivor of two keeps no room: both members must go on there.
+        let awaited = if machines == 2 || self.is_founding { usize::from(decision.awaited) } else { 0 };
+        let part = if machines < awaited { machines as f64 / awaited as f64 } else { 1.0 };
+        Disks::new(self.disks.clone(), decision.scheme, part)
+    }
+
+    fn ring(&self) -> impl Iterator<Item = (&Disk, &ClubMachine)> {
+        self.disks.iter().filter_map(|disk| Some((disk, self.machines.get(&disk.node)?)))
+    }
+
+    fn planner(&self) -> Planner {
+        Planner::new(self.ring().map(|(disk, _)| disk.machine.clone()))
+    }
+
+    /// The club without the machines that are being vetted. A thief may have made their disks up.
+    fn vetted(&self) -> Self {
+        let mut club = self.clone();
+        let new = BTreeSet::from_iter(club.machines.extract_if(.., |_, it| it.is_new).map(|(node, _)| node));
+        club.disks.retain(|disk| !new.contains(&disk.node));
+        club
+    }
+
+    /// The bytes of shards that each member may take without borrowing.
+    fn limits(&self, decision: Decision, horizon: Horizon) -> Vec<f64> {
+        let disks = self.disks_for(decision);
+        let contributions = disks.contributions();
+        let mut members = self.members.clone();
+        for member in &mut members {
+            let Some(zone) = member.zone.as_deref() else { continue };
+            let usable = contributions.get(zone).map_or(0.0, |own| own.usable);
+            let so_far = member.earned.filter(|_| horizon == Horizon::AtFirst || usable == 0.0).unwrap_or(0.0);
+            let most = if horizon == Horizon::Sure { shares::PROMISED } else { 1.0 };
+            let merit = self.merits.get(zone).copied().unwrap_or(1.0).min(most);
+            member.earned = Some(so_far.max(usable * merit));
+        }
+        let held = self.machines.iter().map(|(node, machine)| (*node, machine.held)).collect();
+        let accounts = shares::settle(&disks, &members, &held).into_iter();
+        accounts.map(|it| it.share_bytes.or(it.allowed_bytes).unwrap_or(u64::MAX).min(disks.room()) as f64).collect()
+    }
+
+    fn held(&self) -> f64 {
+        self.machines.values().map(|machine| machine.held as f64).sum()
+    }
+}
+
+/// Bytes stored for each byte of files.
+fn overhead(scheme: Scheme) -> f64 {
+    scheme.n() as f64 / scheme.k() as f64
+}

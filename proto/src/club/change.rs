@@ -1,0 +1,232 @@
+//! What a change would do to a club, before anybody makes it.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Club, ClubMachine, Horizon, overhead};
+use crate::id::{NodeId, VaultId};
+use crate::member::SchemeChoice;
+use crate::planner::Machine;
+use crate::shares::{Account, CREDIT, Disk, Draft};
+use crate::stripe::Scheme;
+
+/// Something that a member is about to do. Capacities are bytes.
+#[derive(Debug, Clone)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Change {
+    /// A machine joins for the member of this `zone`.
+    Join { zone: String, capacity: u64 },
+    /// A machine gives more or less.
+    Resize { node: NodeId, capacity: u64 },
+    /// A machine hands its data over, and goes.
+    Leave(NodeId),
+    /// A machine is declared lost, or evicted.
+    Retire(NodeId),
+    /// A member's vault is ended.
+    End(VaultId),
+    /// A person chooses the scheme.
+    Choose(Scheme),
+}
+
+/// A club after a change, once its new machines are vetted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consequences {
+    /// The scheme for new data, as "k+m".
+    pub scheme: String,
+    /// How many machines new data may lose.
+    pub losses: usize,
+    /// The same before the change.
+    pub losses_before: usize,
+    /// Those that still back up.
+    pub members: Vec<MemberRoom>,
+    /// An estimate of the bytes that the nodes send each other.
+    pub moved_bytes: u64,
+    /// No machine can be dialled from outside any more.
+    pub loses_way_in: bool,
+    /// No machine can invite any more.
+    pub loses_inviter: bool,
+}
+
+/// The bytes of files that a member can keep without borrowing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRoom {
+    /// The member.
+    pub name: String,
+    /// Its vaults.
+    #[serde(skip)]
+    pub vaults: Vec<VaultId>,
+    /// `None` for a newcomer.
+    pub room_before: Option<u64>,
+    /// After the change, for good.
+    pub room: u64,
+    /// Right after the change. A share falls only slowly.
+    pub room_at_first: u64,
+    /// Its room falls below what it stores.
+    pub is_crowded_out: bool,
+}
+
+/// So many more machines, each with so many bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[expect(missing_docs, reason = "the struct describes them")]
+pub struct NeededDisks {
+    pub machines: usize,
+    pub bytes: u64,
+}
+
+impl Consequences {
+    /// Whether somebody's backups may stop, or the club loses something that it cannot do without.
+    #[must_use]
+    pub fn is_harmful(&self) -> bool {
+        self.loses_way_in || self.loses_inviter || self.members.iter().any(|member| member.is_crowded_out)
+    }
+}
+
+impl Club {
+    /// What these changes would do together.
+    #[must_use]
+    pub fn foresee(&self, changes: &[Change]) -> Consequences {
+        let mut after = self.clone();
+        after.machines.values_mut().for_each(|machine| machine.is_new = false);
+        let moved: f64 = changes.iter().map(|change| after.apply(change)).sum();
+        after.move_if_harmless();
+        let limits_before = self.limits(self.decision, Horizon::Later);
+        let limits_at_first = after.limits(after.decision, Horizon::AtFirst);
+        let mut members = Vec::new();
+        for (at, (member, limit)) in after.members.iter().zip(after.limits(after.decision, Horizon::Later)).enumerate()
+        {
+            let before = limits_before.get(at).copied();
+            let taken = member.account.taken_bytes as f64;
+            members.extend((member.is_active && before.is_none_or(|before| before + limit > 0.0)).then(|| {
+                MemberRoom {
+                    name: member.account.name.clone(),
+                    vaults: member.account.vaults.clone(),
+                    room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
+                    room: (limit / overhead(after.scheme())) as u64,
+                    room_at_first: (limits_at_first[at] / overhead(after.scheme())) as u64,
+                    is_crowded_out: limit < taken && Some(limit) < before,
+                }
+            }));
+        }
+        Consequences {
+            scheme: after.scheme().to_string(),
+            losses: after.scheme().m(),
+            losses_before: self.scheme().m(),
+            members,
+            moved_bytes: moved as u64,
+            loses_way_in: self.has_way_in() && !after.has_way_in(),
+            loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
+        }
+    }
+
+    /// The bytes that a usual machine of this club gives.
+    #[must_use]
+    pub fn usual_capacity(&self) -> u64 {
+        let all = self.capacities();
+        all.get(all.len() / 2).copied().unwrap_or(0)
+    }
+
+    /// The fewest and smallest machines with which the club would survive one more loss, at nobody's expense.
+    #[must_use]
+    pub fn disks_for_next_loss(&self) -> Option<NeededDisks> {
+        let mut sizes = self.capacities();
+        sizes.dedup();
+        let mut offers = (1..=3).flat_map(|machines| sizes.iter().map(move |&bytes| NeededDisks { machines, bytes }));
+        offers.find(|offer| {
+            // No real zone has a line break.
+            let join = |number| Change::Join { zone: format!("\n{number}"), capacity: offer.bytes };
+            self.is_recorded && self.foresee(&Vec::from_iter((0..offer.machines).map(join))).losses > self.scheme().m()
+        })
+    }
+
+    fn capacities(&self) -> Vec<u64> {
+        let mut all = Vec::from_iter(self.ring().map(|(disk, _)| disk.machine.capacity));
+        all.sort_unstable();
+        all
+    }
+
+    /// Returns the bytes that move.
+    pub(super) fn apply(&mut self, change: &Change) -> f64 {
+        let moved = match change {
+            Change::Join { zone, capacity } => self.join(zone, *capacity),
+            Change::Resize { node, capacity } => {
+                let before = self.part_on(node);
+                self.disks.iter_mut().filter(|it| it.node == *node).for_each(|it| it.machine.capacity = *capacity);
+                self.machines.entry(*node).and_modify(|machine| machine.promised = None);
+                (self.part_on(node) - before).abs() * self.held()
+            }
+            Change::Leave(node) => {
+                self.disks.retain(|disk| disk.node != *node);
+                self.remove(node)
+            }
+            Change::Retire(node) => {
+                self.disks.iter_mut().for_each(|disk| disk.is_on_ring &= disk.node != *node);
+                self.remove(node)
+            }
+            Change::End(vault) => {
+                self.members.iter_mut().for_each(|member| member.is_active &= member.account.vaults != [*vault]);
+                0.0
+            }
+            Change::Choose(scheme) => {
+                self.decision = (*scheme).into();
+                self.choice = Some(SchemeChoice { number: 0, scheme: *scheme, machines: self.machines.len() });
+                0.0
+            }
+        };
+        self.follow_machines();
+        moved
+    }
+
+    /// The id that the next machine to join gets in a forecast.
+    pub(super) fn next_node(&self) -> NodeId {
+        let mut ids = (0..=u8::MAX).map(|number| NodeId([number; 32]));
+        ids.find(|node| self.disks.iter().all(|disk| disk.node != *node)).unwrap_or(NodeId([0; 32]))
+    }
+
+    fn join(&mut self, zone: &str, capacity: u64) -> f64 {
+        let node = self.next_node();
+        let gets_third_copy = self.signed_scheme() != self.scheme();
+        let machine = Machine { capacity, zone: zone.into(), uptime: self.planner().uptime() };
+        let is_first_of_member = self.ring().all(|(disk, _)| disk.machine.zone != zone);
+        self.disks.push(Disk { node, machine, is_on_ring: true });
+        self.machines.insert(node, ClubMachine { promised: Some(0), is_hidden: true, ..ClubMachine::default() });
+        self.is_founding = false;
+        if is_first_of_member {
+            self.merits.insert(zone.into(), CREDIT);
+        }
+        if self.members.iter().all(|member| member.zone.as_deref() != Some(zone)) {
+            self.members.push(Draft {
+                account: Account { name: zone.into(), ..Account::default() },
+                zone: Some(zone.into()),
+                has_share: self.has_shares,
+                is_active: true,
+                ..Draft::default()
+            });
+        }
+        let part = if gets_third_copy { 0.5 } else { self.part_on(&node) };
+        (part * self.held()).min(capacity as f64)
+    }
+
+    /// The part of all shards that belongs on a machine.
+    fn part_on(&self, node: &NodeId) -> f64 {
+        let disks = self.disks();
+        disks.usable(node) as f64 / disks.room().max(1) as f64
+    }
+
+    /// The others take a machine's shards, unless each of them has a shard of every stripe.
+    fn remove(&mut self, node: &NodeId) -> f64 {
+        let all = self.held();
+        let Some(gone) = self.machines.remove(node) else { return 0.0 };
+        let held = gone.held as f64;
+        if self.machines.len() < self.scheme().n() {
+            for Draft { account, .. } in &mut self.members {
+                account.taken_bytes = (account.taken_bytes as f64 * (1.0 - held / all.max(1.0))) as u64;
+            }
+            return 0.0;
+        }
+        let disks = self.disks();
+        for (node, machine) in &mut self.machines {
+            let part = disks.usable(node) as f64 / disks.room().max(1) as f64;
+            machine.held = machine.held.saturating_add((held * part) as u64);
+        }
+        held
+    }
+}

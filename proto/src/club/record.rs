@@ -1,0 +1,114 @@
+//! The votes that record a club's scheme.
+//!
+//! A vote is a part of the node's whereabouts, which released nodes pass on unread. So no inviter has to be up, and a
+//! stolen one has one vote like any other. Layout: FORMAT.md, "Whereabouts".
+
+use super::{Club, Decision};
+use crate::id::NodeId;
+use crate::member::{MemberTable, SignedRecord};
+use crate::stripe::Scheme;
+use crate::whereabouts::SchemeVote;
+
+/// A cluster with more vetted machines records no scheme. One machine hardly changes what the planner finds there.
+const VOTERS_LIMIT: usize = 32;
+
+/// With so many sixteenths of its disk in use, a founder has more than a share of three copies would hold.
+const TOO_FULL_FOR_THREE: u8 = 3;
+
+/// Why a club cannot take a scheme.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "their messages describe them")]
+pub enum ChoiceError {
+    #[error("these machines must be upgraded before the club can choose its scheme: {0}")]
+    Outdated(String),
+    #[error("a cluster of more than {VOTERS_LIMIT} machines records no scheme: see 'potluck vault scheme'")]
+    TooLarge,
+    #[error("{scheme} needs {} machines, and the club has {machines}", scheme.n())]
+    TooWide { scheme: Scheme, machines: usize },
+    #[error("{0} has less parity than data, so a backup would need nearly all machines")]
+    TooLittleParity(Scheme),
+}
+
+pub(super) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> {
+    table.whereabouts(node)?.habits.vote
+}
+
+/// The members that must upgrade before they vote. A newcomer's record says so sooner than its whereabouts could.
+pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
+    let minor = |record: &SignedRecord| record.software.strip_prefix("potluck 0.")?.split('.').next()?.parse().ok();
+    table.members().filter(move |record| minor(record).is_some_and(|minor: u32| minor < 5)).map(SignedRecord::node)
+}
+
+impl Club {
+    fn voters(&self) -> impl Iterator<Item = &NodeId> {
+        self.machines.iter().filter(|(_, machine)| !machine.is_new).map(|(node, _)| node)
+    }
+
+    /// Whether the nodes' votes decide. If not, the planner does.
+    #[must_use]
+    pub fn is_recorded(&self) -> bool {
+        self.is_recorded
+    }
+
+    /// Fails unless a person may choose this scheme.
+    pub fn check_choice(&self, table: &MemberTable, scheme: Scheme) -> Result<(), ChoiceError> {
+        let mut labels = table.labels();
+        let outdated = Vec::from_iter(outdated_nodes(table).filter_map(|node| labels.remove(&node)));
+        match self.machines.len() {
+            _ if !outdated.is_empty() => Err(ChoiceError::Outdated(outdated.join(", "))),
+            _ if self.voters().count() > VOTERS_LIMIT => Err(ChoiceError::TooLarge),
+            machines if scheme.n() > machines => Err(ChoiceError::TooWide { scheme, machines }),
+            2.. if scheme.k() > scheme.m() => Err(ChoiceError::TooLittleParity(scheme)),
+            _ => Ok(()),
+        }
+    }
+
+    /// `None` unless more nodes have voted than are too old for it, and as many as have just been upgraded. Between two
+    /// halves the safer scheme wins.
+    pub(super) fn median_vote(&self, table: &MemberTable) -> Option<Decision> {
+        if self.voters().count() > VOTERS_LIMIT {
+            return None;
+        }
+        let decision = |vote: SchemeVote| match self.choice {
+            Some(choice) if choice.number != vote.choice => choice.scheme.into(),
+            _ => Decision { scheme: vote.scheme, awaited: vote.awaited },
+        };
+        let mut votes = Vec::from_iter(self.voters().filter_map(|node| vote_of(table, node)).map(decision));
+        votes.retain(|it| it.scheme.k() <= it.scheme.m().max(1));
+        votes.sort_by_key(|it| (it.scheme.m(), it.scheme.k(), it.awaited));
+        let outdated = outdated_nodes(table).filter(|node| self.voters().any(|voter| voter == node)).count();
+        let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.life > 1);
+        let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
+        (votes.len() > outdated && votes.len() >= silent).then(|| votes[votes.len() / 2])
+    }
+
+    /// The vote of a `node` for the present scheme; `None` if the club records none.
+    #[must_use]
+    pub fn vote(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
+        let record = table.record(&node)?;
+        if !self.is_recorded && (outdated_nodes(table).next().is_some() || self.voters().count() > VOTERS_LIMIT) {
+            return None;
+        }
+        let mut club = self.clone();
+        let earlier = vote_of(table, &node);
+        if self.is_founding {
+            // A founder who has filled its node before an upgrade keeps all of it.
+            let awaits = earlier.map_or(record.fill == 0, |_| self.decision.awaited > 0);
+            let machines = if record.fill < TOO_FULL_FOR_THREE { 3 } else { 2 };
+            club.decision.awaited = if awaits { machines } else { 0 };
+        }
+        let zone = record.cert.zone();
+        let promised = match earlier {
+            Some(vote) if vote.given == record.weight() => vote.promised,
+            None if record.life <= 1 => club.promise_to_newcomer(node, zone),
+            _ => club.promise(zone, club.decision),
+        };
+        Some(SchemeVote {
+            scheme: club.decision.scheme,
+            awaited: club.decision.awaited,
+            choice: self.choice.map_or(0, |choice| choice.number),
+            promised,
+            given: record.weight(),
+        })
+    }
+}

@@ -1,0 +1,68 @@
+//! Puts the consequences of a change into words.
+
+use std::fmt;
+
+use super::change::{Consequences, MemberRoom, NeededDisks};
+use crate::human::{many, rough};
+
+/// Most members that are listed.
+const LISTED: usize = 16;
+
+const NO_WAY_IN: &str = "No machine can be reached from outside any more, so no backup and no recovery finds the club. \
+                         First open a port for another machine: 'potluck node doctor' there says how.";
+
+const NO_INVITER: &str = "Nobody can invite any more. To hand the club over, give the paper with its key to a member \
+                          who stays, and who runs 'potluck node restore-key'.";
+
+impl MemberRoom {
+    /// For example "300 GB instead of 450 GB".
+    #[must_use]
+    pub fn price(&self) -> String {
+        let room = rough(self.room);
+        match self.room_before.map(rough) {
+            None => room,
+            Some(before) if before == room => format!("{room}, as now"),
+            Some(before) => format!("{room} instead of {before}"),
+        }
+    }
+}
+
+impl fmt::Display for Consequences {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.losses {
+            0 => write!(f, "  New data has no spare copy.")?,
+            losses => {
+                let machines = many(losses as u64, "machine", "machines");
+                let before = self.losses_before;
+                let change = if losses == before { ", as now".into() } else { format!(" instead of {before}") };
+                write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
+            }
+        }
+        let mut members = Vec::from_iter(&self.members);
+        members.sort_by_key(|member| !member.is_crowded_out);
+        for member in members.iter().take(LISTED) {
+            write!(f, "\n  {:?} has room for {}.", member.name, member.price())?;
+            if member.room_at_first.abs_diff(member.room) > member.room / 10 {
+                write!(f, " At first it is {}.", rough(member.room_at_first))?;
+            }
+            if member.is_crowded_out {
+                write!(f, " That is less than is stored, so new backups MAY STOP.")?;
+            }
+        }
+        if members.len() > LISTED {
+            write!(f, "\n  {} more members are not listed.", members.len() - LISTED)?;
+        }
+        if self.moved_bytes > 0 {
+            write!(f, "\n  About {} move between the machines.", rough(self.moved_bytes))?;
+        }
+        let mut warnings = [(self.loses_way_in, NO_WAY_IN), (self.loses_inviter, NO_INVITER)].into_iter();
+        warnings.try_for_each(|(holds, text)| if holds { write!(f, "\n  {text}") } else { Ok(()) })
+    }
+}
+
+impl fmt::Display for NeededDisks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let machines = many(self.machines as u64, "more machine", "more machines");
+        write!(f, "With {machines} of {}, data would survive one more loss at nobody's expense.", rough(self.bytes))
+    }
+}
