@@ -6,6 +6,7 @@
 
 mod acts;
 mod audit;
+pub mod club;
 pub mod copies;
 mod desk;
 mod greed;

@@ -155,26 +155,63 @@ fn a_copy_always_restores_its_last_complete_state() {
 #[test]
 #[ignore = "tests/soak years runs it"]
 fn fresh_years() {
-    let (first, days) = (sim::seed(1), given("POTLUCK_DAYS").unwrap_or(365) as u32);
-    let (next, end, failed) =
-        (AtomicU64::new(first), first + given("POTLUCK_LIVES").unwrap_or(1), Mutex::new(Vec::new()));
+    let days = given("POTLUCK_DAYS").unwrap_or(365) as u32;
+    fresh_seeds(|seed| {
+        let year = life::household::live(seed, days, seed % 10 != 0).unwrap();
+        let summary = format!(
+            "{} notices, {:?} judged, without room for {} days\n  remedied: {:?}; not tried: {:?}",
+            year.notices.len(),
+            year.judged,
+            year.crowded_days,
+            year.remedied,
+            year.untried
+        );
+        (summary, year.faults)
+    });
+}
+
+#[test]
+fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
+    for (seed, most) in [(sim::seed(1) * 10, 4), (sim::seed(1), 5)] {
+        let club = life::club::live(seed, most).unwrap();
+        assert_eq!(club.faults, BTreeMap::new(), "{:?}", club.story);
+        assert!(club.rooms_compared > 10 && club.files_compared > 20 && club.founder_recodes < 2.2, "{club:?}");
+        assert!(club.remedies.contains("end-vault"), "{club:?}");
+    }
+}
+
+/// Lives `POTLUCK_LIVES` clubs from `POTLUCK_SIM_SEED` on.
+#[test]
+#[ignore = "tests/soak clubs runs it"]
+fn fresh_clubs() {
+    fresh_seeds(|seed| {
+        let club = life::club::live(seed, given("POTLUCK_MEMBERS").unwrap_or(8) as usize).unwrap();
+        let summary = format!(
+            "the founder uploads {:.2} times again; remedies: {:?}\n  {}",
+            club.founder_recodes,
+            club.remedies,
+            club.story.join("; ")
+        );
+        (summary, club.faults)
+    });
+}
+
+/// Runs lives on all cores, and prints the summary and the faults of each.
+fn fresh_seeds(live: impl Fn(u64) -> (String, BTreeMap<&'static str, (u32, String)>) + Sync) {
+    let first = sim::seed(1);
+    let seeds = Mutex::new(first..first + given("POTLUCK_LIVES").unwrap_or(1));
+    let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..threads() {
             scope.spawn(|| {
-                for seed in
-                    std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
-                {
-                    let (began, year) = (Instant::now(), life::household::live(seed, days, seed % 10 != 0).unwrap());
-                    println!(
-                        "seed {seed}: {:.1?}, {} notices, {:?} judged, without room for {} days",
-                        began.elapsed(),
-                        year.notices.len(),
-                        year.judged,
-                        year.crowded_days
-                    );
-                    println!("  remedied: {:?}; not tried: {:?}", year.remedied, year.untried);
-                    year.faults.iter().for_each(|(kind, (days, first))| println!("  {kind}, on {days} days; {first}"));
-                    failed.lock().extend((!year.faults.is_empty()).then_some(seed));
+                for seed in std::iter::from_fn(|| seeds.lock().next()) {
+                    let began = Instant::now();
+                    let (summary, faults) = live(seed);
+                    let lines = faults
+                        .iter()
+                        .map(|(kind, (count, first))| format!("\n  FAULT: {kind}, {count} times; {first}"));
+                    println!("seed {seed}: {:.1?}, {summary}{}", began.elapsed(), String::from_iter(lines));
+                    failed.lock().extend((!faults.is_empty()).then_some(seed));
                 }
             });
         }

@@ -23,6 +23,7 @@ pub(super) const DAY: Duration = Duration::from_secs(86_400);
 const SETTINGS: &str = "thin = true\n[notify]\nwebhook = 'nowhere'";
 
 /// A computer of the same member that is not on the desk now.
+#[derive(Clone)]
 pub(super) struct Computer {
     pub(super) device: Device,
     vault: VaultFolder,
@@ -60,11 +61,21 @@ impl Desk {
         let device = Device { host: "desk".into(), ip: cluster.new_ip(), home: top.join("keys") };
         let (vault, sheet) = (Home::at(device.home.clone()).vault("default")?, text(&top.join("sheet")));
         let mut desk = Self { cluster, processes: Processes::new(seed), device, vault, top };
-        desk.run(&["vault", "create", &token, "--no-passphrase", "--sheet", &sheet]).await?;
-        desk.run(&["vault", "lock", "--words", &sheet]).await?;
+        desk.create_vault(&token, &sheet).await?;
         desk.run(&["vault", "delay", delay, "--words", &sheet]).await?;
-        fs::write(desk.vault.path().join("agent.toml"), SETTINGS)?;
         Ok(desk)
+    }
+
+    /// Gives the computer on the desk a locked vault of its own.
+    pub(super) async fn create_vault(&mut self, token: &str, sheet: &str) -> anyhow::Result<()> {
+        self.run(&["vault", "create", token, "--no-passphrase", "--sheet", sheet]).await?;
+        self.run(&["vault", "lock", "--words", sheet]).await?;
+        Ok(fs::write(self.vault.path().join("agent.toml"), SETTINGS)?)
+    }
+
+    /// The computer on the desk.
+    pub(super) fn computer(&self) -> Computer {
+        Computer { device: self.device.clone(), vault: self.vault.clone() }
     }
 
     /// The file with the recovery sheet.

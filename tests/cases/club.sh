@@ -1,0 +1,92 @@
+# A club grows from its founder, and shrinks again.
+# shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+source "$cases/recovering.bash"
+
+tells() { { at "$1" potluck status 2>&1 || true; } | grep -E -- "$2"; }
+counts() { at "$1" potluck node status | grep -F " $2 up of"; }
+
+# alone: Ann's house, with a letter.
+alone() {
+    needs python3 setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    house ann
+    forwards ann
+    has ann Docs/letter 'Dear all'
+}
+
+case_a_founder_can_wait_for_the_first_friend() {
+    alone
+    sheet=('type word ([0-9]+) ' WORD)
+    ends 0 typing ann 'until then' 3 'on that disk' "$here/home/ann" 'until then' 2 'How much space' 1GB \
+        "${sheet[@]}" "${sheet[@]}" -- potluck found --name ann --folder Docs --advertise "$(outside ann)"
+    says 'once two friends give as much'
+    says 'begin when the first friend'
+    tells ann 'first friend'
+    ends 1 eval "at ann potluck snapshots | grep ann-pc"
+    house bob
+    joins bob --no-backup
+    backs_up ann
+    same "$(at ann potluck dump latest "$here/home/ann/Docs/letter")" 'Dear all'
+}
+
+case_a_founder_with_too_many_films_leaves_room_for_letters_and_a_friend() {
+    alone
+    at ann sh -c 'head -c 120000000 /dev/urandom | split -b 10000000 - Docs/film'
+    at ann potluck found --yes --lock --space 100MB --sheet sheet.txt --advertise "$(outside ann)" --no-backup
+    ends 1 backs_up ann
+    same "$(at ann potluck dump latest "$here/home/ann/Docs/letter")" 'Dear all'
+    house bob
+    at bob sh -c 'head -c 5000000 /dev/urandom >clip'
+    joins bob
+    at bob potluck dump latest "$here/home/bob/clip" | cmp - home/bob/clip
+}
+
+case_the_words_retire_one_of_two_machines() {
+    club
+    has bob letter 'Dear all'
+    backs_up bob
+    loses bob
+    house kate
+    eventually counts ann 1
+    ends 0 at kate potluck recover --yes --sheet "$here/bob.txt"
+    at kate potluck agent stop
+    backs_up kate
+    backs_up ann
+    # Another witness does not bring the lost machine back.
+    house cat
+    joins cat
+    at ann potluck node status | grep -F ' 2 up of 2'
+}
+
+case_the_survivor_of_two_goes_on_without_the_clubs_key() {
+    club
+    ends 1 at bob potluck node lost ann
+    backs_up bob
+    loses ann
+    eventually counts bob 1
+    tells bob 'potluck node lost'
+    ends 0 at bob potluck node lost ann
+    says 'Nobody can invite'
+    eventually backs_up bob
+}
+
+case_a_small_disk_changes_the_scheme_only_by_choice_and_the_only_way_in_stays() {
+    club
+    for name in cat dan; do
+        house $name
+        at $name potluck join "$(at ann potluck invite $name)" --yes --space 100MB --sheet sheet.txt --no-folders
+    done
+    eventually counts ann 4
+    ends 0 at ann potluck node scheme
+    says "scheme is 1\+1"
+    says '"bob" has room for .* instead of'
+    ends 1 at ann potluck node scheme 3+3
+    says 'needs 6 machines'
+    ends 1 at bob potluck node scheme 2+2
+    ends 0 at ann potluck node scheme 2+2 <home/ann/sheet.txt.cluster
+    eventually eval "at bob potluck vault scheme | grep -F 2+2"
+    eventually eval "at ann potluck node leave --dry-run 2>&1 | grep 'reached from outside'"
+    ends 5 at ann potluck leave --yes
+    says 'reached from outside'
+}

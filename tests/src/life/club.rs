@@ -1,0 +1,149 @@
+//! A club's life: from one member to eight and back to three, with locked members whose shares are half full.
+//!
+//! `changes` has what happens to the club, and `members` what each does at night and about its problems. Vaults run the
+//! real commands, and nodes get the calls that their commands send. The oracle has four rules:
+//!
+//! 1. A join stops nobody's backups, and leaves everybody the room that the set-up has promised.
+//! 2. After any other change, all backups go on within a day if the members do what their problems say.
+//! 3. The forecast of a change has the right scheme, and each member's room within a tenth.
+//! 4. Nothing is lost.
+
+mod changes;
+mod forecast;
+mod members;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use self::members::Friend;
+use super::desk::{self, DAY, Desk};
+use crate::sim::Network;
+
+const MB: u64 = 1_000_000;
+
+/// No life takes more days.
+const DAYS: u32 = 3000;
+
+/// What a club's life has shown.
+#[derive(Debug, Default)]
+pub struct ClubReport {
+    /// Each kind of fault, with its number and the first example.
+    pub faults: BTreeMap<&'static str, (u32, String)>,
+    /// Each change, with the scheme after it.
+    pub story: Vec<String>,
+    /// The remedies that were carried out.
+    pub remedies: BTreeSet<String>,
+    /// How many members' rooms were compared with a forecast.
+    pub rooms_compared: u32,
+    /// How many files were compared after a restore.
+    pub files_compared: u32,
+    /// The bytes that the founder has uploaded again while the club grew, for each byte of its files.
+    pub founder_recodes: f64,
+}
+
+struct ClubLife {
+    desk: Desk,
+    /// The founder comes first, until it leaves.
+    friends: Vec<Friend>,
+    /// All disks are equal, the founder adds hardly anything, and no machine dies while the club grows.
+    is_plain: bool,
+    rng: StdRng,
+    report: ClubReport,
+}
+
+/// Lives a club that grows to `most` members. That of each tenth seed has equal disks.
+pub fn live(seed: u64, most: usize) -> anyhow::Result<ClubReport> {
+    desk::simulate(seed, DAYS, move |network| async move {
+        let mut life = ClubLife::found(network, seed).await?;
+        if let Err(error) = life.grow_and_shrink(most).await {
+            life.fault("the life cannot go on", format!("{error:#}"));
+        }
+        Ok(life.report)
+    })
+}
+
+impl ClubLife {
+    async fn found(network: Network, seed: u64) -> anyhow::Result<Self> {
+        let mut life = Self {
+            desk: Desk::set_up(network, seed, 1, "30d").await?,
+            friends: Vec::new(),
+            is_plain: seed.is_multiple_of(10),
+            rng: StdRng::seed_from_u64(seed),
+            report: ClubReport::default(),
+        };
+        let capacity = life.draw_disk();
+        life.enrol("zone-0", 0, capacity, life.desk.sheet())?;
+        life.desk.cluster.give_share(life.desk.vault.profile()?.vault, 0).await?;
+        life.desk.cluster.delegate(0).await?;
+        life.give(0, capacity).await?;
+        life.fill_half_of_each_share().await?;
+        Ok(life)
+    }
+
+    async fn grow_and_shrink(&mut self, most: usize) -> anyhow::Result<()> {
+        while self.friends.len() < most {
+            self.join().await?;
+            self.fill_half_of_each_share().await?;
+            if !self.is_plain {
+                self.perhaps_an_accident().await?;
+            }
+        }
+        self.report.founder_recodes = self.friends[0].recoded as f64 / self.friends[0].bytes as f64;
+        let founder_leaves_among = self.rng.random_range(4..=most);
+        while self.friends.len() > 3 {
+            let other = self.rng.random_range(1..self.friends.len());
+            match self.rng.random_range(0..3) {
+                _ if self.friends.len() == founder_leaves_among => self.leave(0).await?,
+                0 if self.bears_a_loss().await? => self.vanish(other).await?,
+                _ => self.leave(other).await?,
+            }
+            self.perhaps_an_accident().await?;
+        }
+        for at in 0..self.friends.len() {
+            self.compare_files(at).await?;
+        }
+        Ok(())
+    }
+
+    async fn perhaps_an_accident(&mut self) -> anyhow::Result<()> {
+        let at = self.rng.random_range(0..self.friends.len());
+        match self.rng.random_range(0..10) {
+            0 | 1 if self.bears_a_loss().await? => self.die_and_replace(at).await,
+            2 => self.resize(at).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Disks differ sixfold.
+    fn draw_disk(&mut self) -> u64 {
+        if self.is_plain { 16 * MB } else { [6, 12, 16, 16, 20, 24, 36][self.rng.random_range(0..7)] * MB }
+    }
+
+    fn fault(&mut self, kind: &'static str, example: String) {
+        let change = self.report.story.len();
+        self.report.faults.entry(kind).or_insert_with(|| (0, format!("change {change}: {example}"))).0 += 1;
+    }
+
+    /// Lets the nodes run until no shard has moved for a while.
+    async fn settle(&self) {
+        let cluster = &self.desk.cluster;
+        let held = || Vec::from_iter(cluster.running().map(|node| node.core().store.usage().live));
+        for _ in 0..30 {
+            let before = held();
+            tokio::time::sleep(Duration::from_secs(35)).await;
+            if held() == before {
+                break;
+            }
+        }
+    }
+
+    async fn pass_days(&mut self, days: u32) {
+        self.desk.sleep(DAY * days).await;
+        // The slowest loops of a node take a minute.
+        tokio::time::sleep(Duration::from_secs(if days > 1 { 65 } else { 0 })).await;
+        self.settle().await;
+    }
+}

@@ -1,0 +1,197 @@
+//! What happens to a club's machines and members.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use potluck_proto::wire::{AdminReply, admin};
+use rand::RngExt;
+
+use super::forecast::Change;
+use super::{ClubLife, MB};
+use crate::life::members::text;
+
+/// Longer than vetting, than the vaults' delay, and than an absence that counts as a loss.
+const MONTH: u32 = 31;
+
+impl ClubLife {
+    pub(super) fn state_of(&self, machine: usize) -> admin::State {
+        admin::State { node: self.desk.cluster.id(machine).0.to_vec().into() }
+    }
+
+    /// The oldest member whose machine runs.
+    pub(super) fn host(&self) -> usize {
+        self.friends.iter().position(|friend| self.desk.cluster.node(friend.machine).is_some()).unwrap_or(0)
+    }
+
+    /// A call with the words of the club's key.
+    pub(super) async fn govern(&mut self, kind: admin::Kind) -> anyhow::Result<AdminReply> {
+        self.desk.cluster.operate_with_paper(self.friends[self.host()].machine, 0, kind).await
+    }
+
+    /// As `potluck node restore-key` does.
+    pub(super) async fn take_over(&mut self) -> anyhow::Result<()> {
+        self.govern(admin::Kind::Delegate(self.state_of(self.friends[self.host()].machine))).await.map(drop)
+    }
+
+    /// Returns the new machine, and the token that also admits a vault.
+    async fn bring_machine(&mut self, invite: admin::Invite, capacity: u64) -> anyhow::Result<(usize, String)> {
+        let invite = admin::Kind::Invite(admin::Invite { both: true, valid_for_s: 86_400, ..invite });
+        let reply = match self.govern(invite.clone()).await {
+            Err(why) if format!("{why:#}").contains("restore-key") => {
+                self.take_over().await?;
+                self.govern(invite).await?
+            }
+            reply => reply?,
+        };
+        let machine = self.desk.cluster.admit_with(reply.token.parse()?, 0, None).await?;
+        self.desk.cluster.offer(machine, capacity);
+        self.desk.cluster.start(machine).await?;
+        self.settle().await;
+        Ok((machine, reply.token))
+    }
+
+    /// As `potluck join --space` does.
+    pub(super) async fn give(&mut self, at: usize, capacity: u64) -> anyhow::Result<()> {
+        let machine = self.friends[at].machine;
+        self.friends[at].capacity = capacity;
+        self.desk.cluster.stop(machine).await;
+        self.desk.cluster.offer(machine, capacity);
+        self.desk.cluster.start(machine).await?;
+        self.settle().await;
+        Ok(())
+    }
+
+    /// The member with the smallest running machine gives twice as much, unless it is the one that is `leaving`.
+    pub(super) async fn double_smallest_disk(&mut self, leaving: Option<usize>) -> anyhow::Result<()> {
+        let runs = |at: &usize| Some(*at) != leaving && self.desk.cluster.node(self.friends[*at].machine).is_some();
+        let at = (0..self.friends.len()).filter(runs).min_by_key(|at| self.friends[*at].capacity).unwrap_or(0);
+        self.give(at, 2 * self.friends[at].capacity).await
+    }
+
+    fn tell(&mut self, what: String) {
+        tracing::info!(what);
+        self.report.story.push(what);
+    }
+
+    pub(super) async fn join(&mut self) -> anyhow::Result<()> {
+        let capacity = self.draw_disk();
+        let name = format!("friend-{}", self.desk.cluster.len());
+        self.tell(format!("{name} joins with {} MB", capacity / MB));
+        let rooms_before = self.rooms().await?;
+        let promised = self.prospect(&name, capacity)?;
+        let forecast = self.foresee(&[Change::Join { zone: name.clone(), capacity }]).await?;
+        let invite = admin::Invite { zone: name.clone(), ..Default::default() };
+        let (machine, token) = self.bring_machine(invite, capacity).await?;
+        let mut computer = self.desk.buy(&name)?;
+        self.desk.swap(&mut computer);
+        let sheet = text(&self.desk.top.join(format!("sheet-{name}")));
+        self.desk.create_vault(&token, &sheet).await?;
+        self.enrol(&name, machine, capacity, sheet)?.promised = promised;
+        if self.rng.random() {
+            self.govern(admin::Kind::Confirm(self.state_of(machine))).await?;
+            self.pass_days(1).await;
+        } else {
+            self.night_after_join().await?;
+            self.pass_days(MONTH).await;
+        }
+        let rooms = self.check_forecast(forecast).await?;
+        for at in 0..self.friends.len() {
+            let name = &self.friends[at].name;
+            let owed = self.friends[at].promised.min(rooms_before.get(name).copied().unwrap_or(u64::MAX));
+            if rooms[name] < owed / 100 * 97 {
+                self.fault("a join breaks a promised room", format!("{name} has {} of {owed}", rooms[name]));
+                self.foresee(&[]).await?;
+            }
+        }
+        self.night_after_join().await?;
+        self.look_after_club().await
+    }
+
+    async fn night_after_join(&mut self) -> anyhow::Result<()> {
+        for why in self.night().await? {
+            self.fault("a join stops a backup", why);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn resize(&mut self, at: usize) -> anyhow::Result<()> {
+        let capacity = self.friends[at].capacity / 4 * if self.rng.random() { 3 } else { 8 };
+        self.tell(format!("{} gives {} MB", self.friends[at].name, capacity / MB));
+        let node = self.desk.cluster.id(self.friends[at].machine);
+        let forecast = self.foresee(&[Change::Resize { node, capacity }]).await?;
+        self.give(at, capacity).await?;
+        self.check_forecast(forecast).await?;
+        self.night().await.map(drop)
+    }
+
+    pub(super) async fn die_and_replace(&mut self, at: usize) -> anyhow::Result<()> {
+        let dead = self.friends[at].machine;
+        let capacity = self.friends[at].capacity;
+        let zone = self.friends[at].name.clone();
+        self.tell(format!("the machine of {zone} dies, and is replaced"));
+        self.desk.cluster.destroy(dead).await;
+        self.settle().await;
+        self.pass_days(1).await;
+        self.night().await?;
+        let forecast =
+            self.foresee(&[Change::Join { zone, capacity }, Change::Retire(self.desk.cluster.id(dead))]).await?;
+        let invite = admin::Invite { replaces: self.state_of(dead).node, ..Default::default() };
+        self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
+        self.pass_days(MONTH).await;
+        self.check_forecast(forecast).await?;
+        self.night().await?;
+        self.look_after_club().await
+    }
+
+    /// A member switches its machine off for good, and tells nobody.
+    pub(super) async fn vanish(&mut self, at: usize) -> anyhow::Result<()> {
+        self.compare_files(at).await?;
+        let friend = self.friends.remove(at);
+        self.tell(format!("{} vanishes", friend.name));
+        self.desk.cluster.destroy(friend.machine).await;
+        self.settle().await;
+        self.pass_days(1).await;
+        self.night().await?;
+        let forecast = self.foresee(&[Change::Retire(self.desk.cluster.id(friend.machine))]).await?;
+        self.pass_days(MONTH).await;
+        self.check_forecast(forecast).await?;
+        self.after_departure().await
+    }
+
+    /// A member hands its machine's data over, and leaves its own backups behind.
+    pub(super) async fn leave(&mut self, at: usize) -> anyhow::Result<()> {
+        self.compare_files(at).await?;
+        let machine = self.friends[at].machine;
+        self.tell(format!("{} leaves", self.friends[at].name));
+        for tries in 0.. {
+            let why = self.desk.cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
+            if why.is_empty() {
+                break;
+            }
+            ensure!(tries < 8, "no advice lets a member leave: {why}");
+            self.report.remedies.insert("room-to-leave".into());
+            self.double_smallest_disk(Some(at)).await?;
+            self.night().await?;
+            self.pass_days(MONTH).await;
+        }
+        let forecast = self.foresee(&[Change::Leave(self.desk.cluster.id(machine))]).await?;
+        self.friends.remove(at);
+        let cluster = &mut self.desk.cluster;
+        cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
+        let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.core().left());
+        cluster.until("the machine has left", Duration::from_secs(1800), has_left).await?;
+        cluster.stop(machine).await;
+        self.pass_days(1).await;
+        self.check_forecast(forecast).await?;
+        self.after_departure().await
+    }
+
+    async fn after_departure(&mut self) -> anyhow::Result<()> {
+        self.night().await?;
+        self.look_after_club().await?;
+        self.settle().await;
+        let months = self.rng.random_range(1..=4);
+        self.pass_days(months * MONTH).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! Holds what the commands foresee against what `status` shows afterwards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::Context;
+pub(super) use potluck_proto::club::Change;
+use potluck_proto::club::{Club, Consequences, Prospect};
+use potluck_proto::member::{Aged, MemberTable};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::admin;
+
+use super::ClubLife;
+use crate::life::processes::field;
+
+impl ClubLife {
+    fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
+        let node = self.desk.cluster.node(self.friends[self.host()].machine).context("no machine runs")?;
+        Ok(node.core().membership.view().table.clone())
+    }
+
+    /// The room that the set-up promises.
+    pub(super) fn prospect(&self, name: &str, capacity: u64) -> anyhow::Result<u64> {
+        Ok(Prospect::of(&*self.table()?, name, 0, capacity).files)
+    }
+
+    async fn scheme(&mut self) -> anyhow::Result<Scheme> {
+        self.seat(self.host());
+        let shown = field(&self.desk.run(&["vault", "scheme"]).await?, "scheme");
+        Ok(shown.as_str().context("no scheme")?.parse()?)
+    }
+
+    /// The bytes of files that each member's share holds.
+    pub(super) async fn rooms(&mut self) -> anyhow::Result<BTreeMap<String, u64>> {
+        let accounts = field(&self.status(self.host()).await?, "shares");
+        let scheme = self.scheme().await?;
+        let room = |account: &serde_json::Value| {
+            let share = account["share_bytes"].as_u64().or(account["given_bytes"].as_u64())?;
+            Some((account["name"].as_str()?.into(), share / scheme.n() as u64 * scheme.k() as u64))
+        };
+        Ok(accounts.as_array().context("status has no shares")?.iter().filter_map(room).collect())
+    }
+
+    pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
+        let forecast = self.foresee(&[Change::Choose(scheme)]).await?;
+        self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
+        self.settle().await;
+        self.check_forecast(forecast).await.map(drop)
+    }
+
+    pub(super) async fn foresee(&mut self, changes: &[Change]) -> anyhow::Result<Consequences> {
+        Ok(self.survey().await?.foresee(changes))
+    }
+
+    async fn survey(&mut self) -> anyhow::Result<Club> {
+        self.seat(self.host());
+        let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
+        let session = potluck::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
+        session.cluster().refresh().await?;
+        let nodes = session.cluster().status_for_verdict().await;
+        session.close().await;
+        sockets.close();
+        let table = self.table()?;
+        let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
+        let club = Club::of(&table, &Aged::default()).with_reports(&table, reports);
+        tracing::info!(?club);
+        Ok(club)
+    }
+
+    /// Returns the rooms as they are.
+    pub(super) async fn check_forecast(&mut self, forecast: Consequences) -> anyhow::Result<BTreeMap<String, u64>> {
+        let rooms = self.rooms().await?;
+        let scheme = self.scheme().await?;
+        self.report.story.last_mut().into_iter().for_each(|change| *change += &format!(": {scheme}"));
+        if scheme.to_string() != forecast.scheme {
+            let due = self.foresee(&[]).await?.scheme;
+            self.fault("a forecast has the wrong scheme", format!("{} for {scheme}; {due} is due", forecast.scheme));
+            return Ok(rooms);
+        }
+        for member in forecast.members {
+            let room = rooms.get(&member.name).copied().unwrap_or(0);
+            self.report.rooms_compared += 1;
+            // A share moves from the one figure to the other day by day.
+            let foreseen = room.clamp(member.room.min(member.room_at_first), member.room.max(member.room_at_first));
+            if room.abs_diff(foreseen) > room / 10 {
+                self.fault("a forecast has the wrong room", format!("{}: {} for {room}", member.name, member.room));
+            }
+        }
+        Ok(rooms)
+    }
+}

@@ -1,0 +1,205 @@
+//! What the members of a club do: they add files, back up, and follow the remedies of their problems.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::Context;
+use potluck::cli::Exit;
+use potluck_engine::agent::{AgentFile, Journal, Outcome};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::admin;
+use rand::RngExt;
+use serde_json::Value;
+
+use super::ClubLife;
+use crate::life::desk::Computer;
+use crate::life::members::text;
+use crate::life::processes::{field, objects};
+use crate::vaults::noise;
+
+/// The bytes of a day's new file, and the most that one backup adds. A real stripe is a tiny part of a disk.
+const NOTE: u64 = 3000;
+const ALBUM: u64 = 600_000;
+
+/// So many remedies fit into a day.
+const REMEDIES: usize = 4;
+
+pub(super) struct Friend {
+    pub(super) name: String,
+    pub(super) machine: usize,
+    pub(super) capacity: u64,
+    computer: Computer,
+    sheet: String,
+    files: PathBuf,
+    /// Bytes of files: those that it has, that it was promised, and that it has uploaded again.
+    pub(super) bytes: u64,
+    pub(super) promised: u64,
+    pub(super) recoded: u64,
+}
+
+impl ClubLife {
+    /// Makes the computer on the desk a member's.
+    pub(super) fn enrol(
+        &mut self,
+        name: &str,
+        machine: usize,
+        capacity: u64,
+        sheet: String,
+    ) -> anyhow::Result<&mut Friend> {
+        let files = self.desk.top.join(name);
+        fs::create_dir(&files)?;
+        fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
+        let computer = self.desk.computer();
+        let friend =
+            Friend { name: name.into(), machine, capacity, computer, sheet, files, bytes: 0, promised: 0, recoded: 0 };
+        self.friends.push(friend);
+        self.friends.last_mut().context("no member")
+    }
+
+    pub(super) fn seat(&mut self, at: usize) {
+        self.desk.swap(&mut self.friends[at].computer.clone());
+    }
+
+    fn add_file(&mut self, at: usize, bytes: u64) -> std::io::Result<()> {
+        let friend = &mut self.friends[at];
+        friend.bytes += bytes;
+        fs::write(friend.files.join(friend.bytes.to_string()), noise(self.rng.random(), bytes as usize))
+    }
+
+    pub(super) async fn status(&mut self, at: usize) -> anyhow::Result<Exit> {
+        self.seat(at);
+        let status = self.desk.attempt(&["status"]).await?;
+        let safety = field(&status, "safety");
+        if safety["answer"] == "no" {
+            self.fault("data is lost", safety.to_string());
+        }
+        Ok(status)
+    }
+
+    /// Whether `status` says that a machine may fail.
+    pub(super) async fn bears_a_loss(&mut self) -> anyhow::Result<bool> {
+        Ok(field(&self.status(self.host()).await?, "safety")["may_fail"].as_u64() >= Some(1))
+    }
+
+    pub(super) async fn fill_half_of_each_share(&mut self) -> anyhow::Result<()> {
+        let rooms = self.rooms().await?;
+        let accounts = field(&self.status(self.host()).await?, "shares");
+        let spares_founder = self.is_plain && self.friends.len() > 1;
+        for at in usize::from(spares_founder)..self.friends.len() {
+            let name = &self.friends[at].name;
+            let account =
+                accounts.as_array().into_iter().flatten().find(|it| it["name"] == **name).context("no account")?;
+            let share = account["share_bytes"].as_f64().unwrap_or(f64::MAX);
+            let wanted = ((0.5 - account["taken_bytes"].as_f64().unwrap_or(0.0) / share) * rooms[name] as f64) as u64;
+            let albums = (wanted + ALBUM * 3 / 4) / ALBUM;
+            self.seat(at);
+            for _ in 0..albums {
+                self.add_file(at, wanted / albums)?;
+                let exit = self.desk.attempt(&["backup", &text(&self.friends[at].files)]).await?;
+                if exit.code != 0 {
+                    self.fault("half of a share cannot be used", exit.err);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a member's agent. Returns why it has not backed up all files.
+    async fn back_up(&mut self, at: usize) -> anyhow::Result<Option<String>> {
+        self.seat(at);
+        let exit = self.desk.run(&["agent", "work"]).await?;
+        for recoded in objects(&exit).iter().filter(|object| object["weak"].is_u64()) {
+            let scheme: Scheme = recoded["scheme"].as_str().context("no scheme")?.parse()?;
+            self.friends[at].recoded +=
+                recoded["stored_bytes"].as_u64().unwrap_or(0) * scheme.k() as u64 / scheme.n() as u64;
+        }
+        let outcome = Journal::read(&self.desk.vault).runs.last().context("no run")?.outcome;
+        Ok((outcome != Outcome::Done).then(|| format!("{}: {outcome:?}: {}", self.friends[at].name, exit.err)))
+    }
+
+    /// Each member adds a file and backs up, with remedies if need be. Returns why some have needed those.
+    pub(super) async fn night(&mut self) -> anyhow::Result<Vec<String>> {
+        let mut stopped = Vec::new();
+        for at in 0..self.friends.len() {
+            self.add_file(at, NOTE)?;
+            for remedies in 0.. {
+                let Some(why) = self.back_up(at).await? else { break };
+                stopped.extend((remedies == 0).then(|| why.clone()));
+                let problems = field(&self.status(at).await?, "problems");
+                if remedies == REMEDIES {
+                    self.fault("a backup does not go on within a day", format!("{why} {problems}"));
+                    break;
+                }
+                self.follow(at, &problems, &["quorum", "room"]).await?;
+            }
+        }
+        Ok(stopped)
+    }
+
+    /// The oldest member acts on the problems of the whole club. It takes every other offer of a safer scheme.
+    pub(super) async fn look_after_club(&mut self) -> anyhow::Result<()> {
+        let at = self.host();
+        let problems = field(&self.status(at).await?, "problems");
+        let kinds = ["scheme", "inviter", "departed"];
+        let first = self.rng.random_range(0..2);
+        self.follow(at, &problems, &kinds[first..]).await?;
+        if problems.as_array().into_iter().flatten().any(|problem| problem["kind"] == "behind") {
+            for at in 0..self.friends.len() {
+                let problems = field(&self.status(at).await?, "problems");
+                self.follow(at, &problems, &["behind"]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn follow(&mut self, at: usize, problems: &Value, kinds: &[&str]) -> anyhow::Result<()> {
+        for problem in
+            problems.as_array().into_iter().flatten().filter(|it| kinds.iter().any(|kind| it["kind"] == *kind))
+        {
+            let words = problem["remedy"]["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let host = self.friends[self.host()].machine;
+            let cluster = &mut self.desk.cluster;
+            match Vec::from_iter(words)[..] {
+                ["node", "lost", id] => {
+                    let lost =
+                        (0..cluster.len()).find(|it| cluster.id(*it).short() == id).context("no such machine")?;
+                    let call = admin::Kind::Lost(self.state_of(lost));
+                    self.desk.cluster.operate_at(host, call).await?;
+                    self.settle().await;
+                }
+                ["node", "vaults", "end", id] => {
+                    let view = cluster.node(host).context("no machine runs")?.core().membership.view();
+                    let cert = view.table.vaults().find(|cert| cert.vault().short() == id).context("no such vault")?;
+                    self.govern(admin::Kind::End(admin::Vault { vault: cert.vault().0.to_vec().into() })).await?;
+                }
+                ["node", "scheme", scheme] => self.choose(scheme.parse()?).await?,
+                ["node", "restore-key"] => self.take_over().await?,
+                ["join", "--space", _] if cluster.node(self.friends[at].machine).is_some() => {
+                    self.give(at, 2 * self.friends[at].capacity).await?;
+                }
+                ["prune", flag] => _ = self.desk.run(&["prune", flag, "--words", &self.friends[at].sheet]).await?,
+                [] if problem["advice"].to_string().contains("smallest disks") => {
+                    self.double_smallest_disk(None).await?
+                }
+                _ => continue,
+            }
+            self.report.remedies.insert(problem["remedy"]["action"].as_str().unwrap_or("smallest-disk").into());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn compare_files(&mut self, at: usize) -> anyhow::Result<()> {
+        self.seat(at);
+        let target = self.desk.top.join("restored");
+        fs::create_dir(&target)?;
+        let exit = self.desk.attempt(&["restore", "latest", "--target", &text(&target)]).await?;
+        for file in fs::read_dir(&self.friends[at].files)? {
+            let path = file?.path();
+            self.report.files_compared += 1;
+            if fs::read(target.join(path.strip_prefix("/")?)).ok() != Some(fs::read(&path)?) {
+                self.fault("a file does not come back", format!("{}: {}", text(&path), exit.err));
+            }
+        }
+        Ok(fs::remove_dir_all(target)?)
+    }
+}
