@@ -69,8 +69,9 @@ impl Homes {
     /// Chooses the club's scheme.
     pub async fn choose(&mut self, k: u32, m: u32) -> Result<()> {
         self.cluster.operate_at(0, admin::Kind::Scheme(admin::Scheme { k, m })).await?;
-        self.cluster.settled(Duration::from_secs(60)).await?;
-        self.session.cluster().refresh().await?;
+        let view = self.cluster.node(0).context("the founder is off")?.core().membership.view();
+        self.session.cluster().members().merge(&view.table.to_wire());
+        ensure!(self.session.scheme().m() == m as usize, "the device does not follow the choice");
         Ok(())
     }
 

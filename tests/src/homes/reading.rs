@@ -69,7 +69,12 @@ impl Friends {
     /// So many friends, whose lines are fast until [`Self::set_uplinks`].
     pub async fn new(network: Network, seed: u64, count: usize) -> Result<Self> {
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
-        let homes = Homes::new(network, seed, count, settings).await?;
+        let mut homes = Homes::new(network, seed, count, settings).await?;
+        if homes.session.scheme().n() < count {
+            // The attainable rate is that of stripes with a shard in each home.
+            let k = homes.session.scheme().k();
+            homes.choose(k as u32, (count - k) as u32).await?;
+        }
         homes.cluster.until("the replicas settle", Duration::from_secs(120), have_settled).await?;
         let mut friends = Self { folder: homes.cluster.new_folder()?, homes, uplinks: Vec::new(), devices: 0 };
         friends.set_uplinks(&vec![1000.0; count]).await?;

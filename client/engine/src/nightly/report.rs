@@ -77,7 +77,7 @@ impl RunReport {
 
     /// How long to wait before the step is tried again; `None` if this ending stands.
     pub fn retry(&mut self, ending: &Ending) -> Option<Duration> {
-        self.patience.pause_after(ending.code)
+        if ending.is_finished { None } else { self.patience.pause_after(ending.code) }
     }
 
     /// Ends a step. Nobody has asked for a recode, so one that lacks nodes is only put off, and does not count.
