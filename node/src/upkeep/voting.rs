@@ -35,6 +35,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 async fn follow(core: &Core) {
     let mut views = core.membership.watch();
     let mut refused: Option<(Arc<View>, Instant)> = None;
+    let mut replacing: Option<Instant> = None;
     // A vote must not count machines as vetted before their ages are read.
     core.membership.ages_are_known().await;
     loop {
@@ -59,8 +60,10 @@ async fn follow(core: &Core) {
                 }
             }
         }
+        replacing = awaits_replacement(&view).then(|| replacing.unwrap_or_else(Instant::now));
         // Two processes with one key would supersede each other forever.
-        if core.membership.rival().is_none() && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
+        let may_vote = core.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= INTERVAL);
+        if may_vote && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
             tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
         }
         if view.table.whereabouts(&view.me).is_some() {
@@ -68,6 +71,18 @@ async fn follow(core: &Core) {
         }
         let _ = timeout(wait, views.changed()).await;
     }
+}
+
+/// A replaced machine leaves the ring before its successor runs. A vote for the narrower scheme of that moment would
+/// outlast it, so votes wait for up to one [`INTERVAL`].
+fn awaits_replacement(view: &View) -> bool {
+    let table = &view.table;
+    let mut zones = table.replaced().filter_map(|(node, _)| Some(table.record(&node)?.cert.zone()));
+    let has_successor = |zone| {
+        let mut others = table.records().filter(|record| table.replaced().all(|(node, _)| node != record.node()));
+        others.any(|record| record.cert.zone() == zone)
+    };
+    !zones.all(has_successor)
 }
 
 /// `None` unless most nodes have answered. While shares are off, there are no books to wait for.

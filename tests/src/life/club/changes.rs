@@ -119,6 +119,7 @@ impl ClubLife {
         self.tell(format!("{} gives {} MB", self.friends[at].name, capacity / MB));
         let node = self.desk.cluster.id(self.friends[at].machine);
         let forecast = self.foresee(&[Change::Resize { node, capacity }]).await?;
+        self.accept_price(&forecast);
         self.give(at, capacity).await?;
         self.check_forecast(forecast).await?;
         self.night().await.map(drop)

@@ -41,8 +41,19 @@ impl ClubLife {
         Ok(accounts.as_array().context("status has no shares")?.iter().filter_map(room).collect())
     }
 
+    /// A person has seen this price and agreed, so the promises fall by as much.
+    pub(super) fn accept_price(&mut self, forecast: &Consequences) {
+        for member in &forecast.members {
+            let Some(friend) = self.friends.iter_mut().find(|friend| friend.name == member.name) else { continue };
+            if let Some(before) = member.room_before.filter(|before| *before > member.room) {
+                friend.promised = friend.promised * member.room / before;
+            }
+        }
+    }
+
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
         let forecast = self.foresee(&[Change::Choose(scheme)]).await?;
+        self.accept_price(&forecast);
         self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;
         self.check_forecast(forecast).await.map(drop)
