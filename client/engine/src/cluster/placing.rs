@@ -229,14 +229,17 @@ impl Placing {
         self.candidates.iter().find(|candidate| candidate.node == node).map_or(0, |candidate| candidate.tries)
     }
 
-    /// When the next retry is due for [`Placing::next`].
-    pub(super) fn wake(&self) -> Option<Instant> {
+    /// When the next retry becomes due. One that is due by `now` has no shard to take, and waits for an answer.
+    pub(super) fn wake(&self, now: Instant) -> Option<Instant> {
+        self.retries().filter(|due| *due > now).min()
+    }
+
+    fn retries(&self) -> impl Iterator<Item = Instant> {
         let short = self.short();
-        let waiting = self.candidates.iter().filter_map(|candidate| match candidate.state {
+        self.candidates.iter().filter_map(move |candidate| match candidate.state {
             State::Waiting { until, failure, .. } if short || failure == Failure::Busy => Some(until),
             _ => None,
-        });
-        waiting.min()
+        })
     }
 
     /// The stored shards and their nodes, by index. If two nodes stored a shard, names the first in the walk.
@@ -256,7 +259,7 @@ impl Placing {
             return Some(Verdict::Whole);
         }
         let sending = |candidate: &Candidate| matches!(candidate.state, State::Sending { gone: false, .. });
-        if self.candidates.iter().any(sending) || self.wake().is_some() {
+        if self.candidates.iter().any(sending) || self.retries().next().is_some() {
             return None;
         }
         // Wait for nodes that seem down only if the put would otherwise fail.
@@ -385,7 +388,7 @@ mod tests {
         assert_eq!(all(&mut put, now), [(1, node(3))]);
         put.failed(node(3), Failure::Away, now + Duration::from_secs(1));
         assert_eq!((put.next(now), put.verdict()), (None, None));
-        let later = put.wake().unwrap();
+        let later = put.wake(now).unwrap();
         assert_eq!(put.next(later), Some((1, node(3))));
         put.failed(node(3), Failure::Refused, later);
         assert_eq!(put.verdict(), Some(Verdict::TooFew));
@@ -399,10 +402,20 @@ mod tests {
         put.took(node(0), now);
         put.failed(node(1), Failure::Busy, now + Duration::from_secs(1));
         put.failed(node(2), Failure::Away, now + Duration::from_secs(1));
-        let later = put.wake().unwrap();
+        let later = put.wake(now).unwrap();
         assert_eq!(all(&mut put, later), [(1, node(1))]);
         put.took(node(1), now);
         assert_eq!((put.next(later), put.verdict()), (None, Some(Verdict::Degraded)));
+    }
+
+    #[tokio::test]
+    async fn a_busy_node_whose_shard_is_on_its_way_elsewhere_wakes_nobody() {
+        let now = Instant::now();
+        let mut put = placing("1+1", &[true; 3]);
+        all(&mut put, now);
+        put.failed(node(1), Failure::Busy, now + USUAL);
+        assert_eq!(all(&mut put, now), [(1, node(2))]);
+        assert_eq!((put.next(now + USUAL), put.wake(now + USUAL), put.verdict()), (None, None, None));
     }
 
     proptest! {
@@ -437,7 +450,7 @@ mod tests {
                             put.failed(sender, Failure::Away, now + Duration::from_secs(1));
                         }
                     },
-                    None => now = put.wake().unwrap(),
+                    None => now = put.wake(now).unwrap(),
                 }
             };
             let taken = put.taken();

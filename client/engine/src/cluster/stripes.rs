@@ -160,7 +160,8 @@ impl Cluster {
         let mut sends = FuturesUnordered::new();
         let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let verdict = loop {
-            while let Some((index, node)) = placing.next(Instant::now()) {
+            let now = Instant::now();
+            while let Some((index, node)) = placing.next(now) {
                 let call = wire::PutShard { index: index as u32, ..call.clone() };
                 sends.push(self.put_shard(node, call, &shards[index], &moved));
             }
@@ -171,7 +172,7 @@ impl Cluster {
             // Look again at the very moment when a silent node is due to be replaced.
             let waits = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
             let look = waits.filter(|wait| !wait.is_zero()).fold(LOOK, Duration::min);
-            let wake = placing.wake().unwrap_or(over).min(over).min(Instant::now() + look);
+            let wake = placing.wake(now).unwrap_or(over).min(over).min(Instant::now() + look);
             let event = tokio::select! {
                 biased;
                 Some((node, answer)) = sends.next() => Event::Answer(node, answer),
