@@ -2,19 +2,22 @@
 
 mod year;
 
+use potluck_proto::cert::MemberCert;
 use potluck_proto::id::{ClusterId, VaultId};
-use potluck_proto::member::MemberTable;
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{MemberRecord, MemberTable, Standing};
 use potluck_proto::notice::Channel;
 use potluck_proto::short::Reason;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
-use potluck_proto::wire::Short;
+use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
 
 use super::facts::outlook::DepartedMember;
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
+use crate::cluster::NodeStatus;
 use crate::computers::ComputerRecord;
 use crate::nightly::{DAY_MS, HOUR_MS, Journal, Record, StepKind, StuckStep};
 use crate::session::{CatalogFault, Quota, RecoveryStanding};
@@ -284,5 +287,41 @@ fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
     for (true_ms, hours) in [(Some(NOW + HOUR_MS), 2400), (None, 2)] {
         facts.chores.true_ms = true_ms;
         assert!(!causes(look(&mut told, &facts, hours)).contains(&"shrunk".into()));
+    }
+}
+
+#[test]
+fn room_on_an_absent_machine_does_not_hide_that_the_others_are_full() {
+    let machine = |number, full| {
+        let key = SecretKey::from_seed(&[number; 32]);
+        let node = key.public().into();
+        let record = MemberRecord {
+            cert: MemberCert::issue(&key, node, "", 0, 0),
+            generation: 1,
+            life: 1,
+            addresses: Vec::new(),
+            capacity: 1 << 40,
+            left: false,
+            leaving: false,
+            full,
+            fill: 0,
+            software: String::new(),
+        };
+        let answer = Some(Ok(StatusReply { full, ..Default::default() }));
+        NodeStatus { node, record, standing: Standing::Member, answer }
+    };
+    for (is_full, kinds) in [(false, vec![]), (true, vec![Kind::Room])] {
+        let mut facts = healthy();
+        facts.reports.as_mut().unwrap().nodes = vec![machine(1, false), machine(2, is_full)];
+        assert_eq!(Vec::from_iter(facts.problems().iter().map(|problem| problem.kind)), kinds);
+    }
+}
+
+#[test]
+fn a_run_that_failed_under_a_fast_clock_does_not_outlast_a_later_success() {
+    for (ended_ms, problems) in [(NOW + 1, 1), (NOW + 400 * DAY_MS, 0)] {
+        let mut facts = healthy();
+        facts.local.journal = Some(read(json!({ "runs": [{ "ended_ms": ended_ms, "outcome": "partial" }] })));
+        assert_eq!(facts.problems().iter().filter(|problem| problem.kind == Kind::Failed).count(), problems);
     }
 }

@@ -67,7 +67,8 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|it| it.succeeded_ms));
     let begun_ms = record.map(|it| it.since_ms).into_iter().chain(journal.map(|it| it.since_ms));
     let good_ms = succeeded_ms.filter(is_past).max().or(begun_ms.filter(is_past).max()).unwrap_or(facts.now_ms);
-    let bad_runs = || runs.iter().rev().take_while(|run| run.ended_ms >= good_ms && !run.outcome.is_good());
+    let past_runs = || runs.iter().rev().filter(|run| is_past(&run.ended_ms));
+    let bad_runs = || past_runs().take_while(|run| run.ended_ms >= good_ms && !run.outcome.is_good());
 
     let failed_run = bad_runs().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
     let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));

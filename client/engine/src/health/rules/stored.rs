@@ -1,5 +1,6 @@
 //! What the nodes and the vault say of the stored data.
 
+use potluck_proto::planner::narrowed;
 use potluck_proto::verdict::Answer;
 
 use super::ProblemList;
@@ -101,13 +102,24 @@ pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
         _ if room == 0 => "too few machines have room".into(),
         Some(days) => format!("at the present growth, backups stop in about {}", human::count(days, "day")),
         None if room <= size / SHORT_ROOM => format!("only about {} are left", human::size(room)),
-        None => return,
+        None => return room_only_on_absent_machines(facts, list),
     };
     let advice = facts.ways_to_room();
     list.add(ProblemKind::Room, text)
         .advise(advice)
         .by_absence(are_some_away(facts) && days.is_none())
         .offer(facts.more_room());
+}
+
+fn room_only_on_absent_machines(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(reports) = &facts.reports else { return };
+    let (full, takers): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
+    if !full.is_empty() && takers.len() < narrowed(reports.scheme, takers.len()).degraded_minimum() {
+        let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
+        list.add(ProblemKind::Room, format!("too few of the machines that are on have room. Full: {names}"))
+            .advise("Have the others switched on, or have the members with the smallest disks give more.")
+            .by_absence(true);
+    }
 }
 
 pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
