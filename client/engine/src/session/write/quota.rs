@@ -1,6 +1,7 @@
 //! A vault's quota and the room left in it.
 
 use potluck_proto::cert::VaultCert;
+use potluck_proto::club::Club;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::member::FILL_PARTS;
 use potluck_proto::planner::{Planner, free_on, room_for_shards};
@@ -150,10 +151,24 @@ impl Session {
         }
         let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
+        // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
+        let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());
+        let lasting = if is_charged_twice { self.lasting_share(&nodes) } else { u64::MAX };
+        let quota = quota.map(|quota| Quota { limit: quota.limit.min(lasting), ..quota });
         let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
         let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
         let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
+    }
+
+    /// The bytes of shards that this vault's member can count on, without borrowing.
+    fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
+        let members = self.cluster().members();
+        let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
+        let club = Club::clone(&members.club()).with_reports(&members.view().table, reports);
+        let own = club.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(&self.vault_id()));
+        let files = own.and_then(|member| member.room_before).unwrap_or(0);
+        (files / club.scheme().k() as u64).saturating_mul(club.scheme().n() as u64)
     }
 
     /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.

@@ -78,3 +78,13 @@ fn each_writer_has_a_seat_of_its_own() {
     drop(first);
     assert_eq!(vault.seat(2).unwrap().counter().unwrap(), None, "the first again");
 }
+
+#[test]
+fn the_widest_scheme_counts_as_weak_once_the_club_is_smaller() {
+    let folder = tempfile::tempdir().unwrap();
+    let vault = Home::at(folder.path().join("home")).vault("default").unwrap();
+    vault.make().unwrap();
+    let wide = Scheme::new(3, 3).unwrap();
+    vault.set_widest_coded(wide).unwrap();
+    assert_eq!([6, 4].map(|nodes| vault.weakest_coded(nodes)), [None, Some(wide)]);
+}
