@@ -135,7 +135,9 @@ impl Core {
     }
 
     fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
-        capacity::fill(before, self.store.usage().live, capacity)
+        // A full node earns only for what it holds. After a change, much of that is trash, which must stay for a week.
+        let usage = self.store.usage();
+        capacity::fill(before, usage.live + if self.store.full() { usage.trash } else { 0 }, capacity)
     }
 
     /// Renews the record if it is stale. Blocks on the disk.

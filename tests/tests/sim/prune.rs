@@ -145,6 +145,25 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
     });
 }
 
+#[test]
+fn a_node_that_is_full_of_trash_still_counts_as_giving_its_space() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = vaults::founded(network, seed(), quick(), 3, 3).await;
+        store(&session, &BTreeMap::from([("gone", noise(1, 6_000_000))])).await;
+        remove(&session, "gone").await;
+        swept(&session, prune(&session).await, 3).await;
+        let trash = |cluster: &SimCluster| cluster.node(0).unwrap().core().store.usage().trash;
+        cluster.until("it is in the trash", Duration::from_secs(300), |it| trash(it) > 6_000_000).await.unwrap();
+        let capacity = trash(&cluster) + 500_000;
+        cluster.stop(0).await;
+        cluster.offer(0, capacity);
+        cluster.start(0).await.unwrap();
+        let view = cluster.node(0).unwrap().core().membership.view();
+        let record = view.table.record(&view.me).unwrap();
+        assert!(record.full && record.used() > capacity / 4 * 3, "{record:?}");
+    });
+}
+
 /// 'potluck undelete' reads pruned data when it lists snapshots.
 #[test]
 fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
