@@ -81,6 +81,8 @@ struct Refusal {
     times: u32,
     until: Instant,
     then: Then,
+    /// The node has deleted the vault, as its time was up there.
+    is_deleted: bool,
 }
 
 /// Recent refusals. Quota refusals carry the vault's tag.
@@ -123,7 +125,20 @@ impl Refusals {
             return;
         }
         let times = known.get(&key).map_or(0, |before| before.times) + 1;
-        known.insert(key, Refusal { len, times, until: now + pause(PAUSE, times), then });
+        known.insert(key, Refusal { len, times, until: now + pause(PAUSE, times), then, is_deleted: false });
+    }
+
+    /// Records that a node refused a shard because it has deleted the ended `vault`.
+    pub(crate) fn add_deleted(&self, node: NodeId, vault: VaultId, table: &MemberTable, now: Instant) {
+        self.add(node, Refused::Quota { vault }, table, now);
+        self.0.lock().entry((Some(VaultTag::from(&vault)), node)).and_modify(|refusal| refusal.is_deleted = true);
+    }
+
+    /// Whether most nodes of the `ring` say that, or so many that no other is asked.
+    pub(crate) fn is_deleted_elsewhere(&self, vault: VaultTag, ring: &[NodeId]) -> bool {
+        let known = self.0.lock();
+        let has_deleted = |node: &&NodeId| known.get(&(Some(vault), **node)).is_some_and(|it| it.is_deleted);
+        ring.iter().filter(has_deleted).count() >= SAME_REFUSED.min(ring.len() / 2 + 1)
     }
 
     /// Records that a node accepted a shard of this vault.

@@ -43,6 +43,9 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
         let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
         for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
             match handoff {
+                _ if is_unwanted(core, view, &stripe) => {
+                    changed.extend(rebuild::trash(core, stripe, index).await.then_some(view.me));
+                }
                 Handoff::Drop { keeper, is_home } => {
                     let keeps = is_home || told.tell(core, keeper).await;
                     if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, keeper).await {
@@ -56,13 +59,27 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
                 }
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
-                    taken.extend(offer(core, view, stripe, index, targets).await);
+                    let Some(taker) = offer(core, view, stripe, index, targets).await else { continue };
+                    taken.insert(taker);
+                    // By the next look, the taker may have passed the shard on to a home that only it has vetted.
+                    let keeps = view.is_vetted(&taker) && told.tell(core, taker).await;
+                    if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, taker).await {
+                        changed.insert(view.me);
+                    }
                 }
             }
         }
         changed.extend(taken);
     }
     moved
+}
+
+/// Whether the stripe's vault has ended, and the others have deleted it. A node that joined later, or was often off,
+/// would keep it for up to 90 days more.
+fn is_unwanted(core: &Core, view: &View, stripe: &StripeId) -> bool {
+    let held = core.store.held(stripe);
+    core.endings.is_ending(&held)
+        && held.first().is_some_and(|held| core.refusals.is_deleted_elsewhere(held.vault, view.ring.nodes()))
 }
 
 /// Trashes a shard if all these `holders` stay, and prove theirs. Returns whether it did.

@@ -465,8 +465,8 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
             slow.note(target, &error);
             tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
             match error.code() {
-                // Every node refuses an ended vault too.
-                Some(Code::Quota | Code::VaultEnded) => refused(Refused::Quota { vault: header.vault }),
+                Some(Code::VaultEnded) => core.refusals.add_deleted(target, header.vault, &view.table, Instant::now()),
+                Some(Code::Quota) => refused(Refused::Quota { vault: header.vault }),
                 // A failing disk counts as full.
                 Some(Code::Full | Code::Internal) => refused(no_room),
                 _ => {}

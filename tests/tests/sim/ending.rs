@@ -137,3 +137,23 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();
     });
 }
+
+#[test]
+fn a_node_can_leave_with_an_ended_vault_that_the_others_have_deleted() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, session) = founded(network).await;
+        let vault = session.vault_id();
+        store(&session, &BTreeMap::from([("left behind", noise(1, 100_000))])).await;
+        cluster.end_vault(vault, true).await.unwrap();
+        heard(&cluster, vault, true).await;
+        let late = (1..NODES).find(|number| owned(&cluster, vault)[*number] > 0).unwrap();
+        let others = Vec::from_iter((0..NODES).filter(|number| *number != late));
+        cluster.age(&others, 91 * DAY).await.unwrap();
+        let is_deleted = |cluster: &SimCluster| others.iter().all(|number| owned(cluster, vault)[*number] == 0);
+        cluster.until("the others have deleted it", Duration::from_secs(1800), is_deleted).await.unwrap();
+        assert!(owned(&cluster, vault)[late] > 0);
+        cluster.node(late).unwrap().core().leave().await.unwrap();
+        let has_left = |cluster: &SimCluster| cluster.node(late).is_some_and(|node| node.core().left());
+        cluster.until("it has left", Duration::from_secs(1800), has_left).await.unwrap();
+    });
+}

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::human::rough;
-use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, StatusReply};
 
@@ -18,7 +19,8 @@ use crate::policy::census::Census;
 use crate::policy::moves::holders_to_forgo;
 use crate::repair::poll;
 use crate::service::report;
-use crate::store::ShardState;
+use crate::store::segments::space::full_below;
+use crate::store::{ShardState, VaultTag};
 
 /// Most stripes whose width is checked, so that the operator gets an answer in seconds.
 const SCAN: usize = 100_000;
@@ -26,6 +28,9 @@ const SCAN: usize = 100_000;
 /// Stripes per batch of that check. The first batch is also the sample for counting room: ids are hashes, so it is a
 /// fair one.
 const PAGE: usize = 1024;
+
+/// Most vaults that a warning names.
+const VAULTS_NAMED: usize = 12;
 
 /// Time for counting the room on the other nodes. The operator's command waits ten seconds for the whole answer.
 const COUNT_DEADLINE: Duration = Duration::from_secs(7);
@@ -80,13 +85,15 @@ fn too_wide(core: &Core, now: bool) -> Option<String> {
     let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
     let needed = |scheme: Scheme| holders_to_forgo(scheme, ring).unwrap_or(scheme.n());
     let (mut after, mut seen, mut wide, mut widest) = (None, 0, 0_usize, 0);
+    let mut vaults = BTreeSet::new();
     while seen < SCAN {
         let page = core.store.stripes(after, PAGE);
         let Some(last) = page.last() else { break };
         (after, seen) = (Some(*last), seen + page.len());
         for stripe in &page {
             let live = core.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
-            let n = live.map_or(0, |held| needed(held.scheme));
+            let n = live.as_ref().map_or(0, |held| needed(held.scheme));
+            vaults.extend(live.filter(|_| n > ring).map(|held| held.vault));
             wide += usize::from(n > left);
             widest = widest.max(n);
         }
@@ -94,9 +101,28 @@ fn too_wide(core: &Core, now: bool) -> Option<String> {
     (wide > 0).then(|| {
         format!(
             "Without this node {left} remain{how}, but {wide} of the stripes here need as many as {widest} nodes: \
-             some of their shards have no other place, and this node cannot become empty before enough other nodes join"
+             some of their shards have no other place, and this node cannot become empty before enough other nodes \
+             join{}",
+            ways_to_narrow(&view.table, &vaults, ring)
         )
     })
+}
+
+/// Sentences on how the data of these vaults stops needing more than the `ring` that remains.
+fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -> String {
+    let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| ring > 1 && tags.contains(&vault.into()));
+    let way = |vault| {
+        let id = VaultId::short(&vault);
+        let name = table.owner_name(&vault).map_or_else(|| format!("vault {id}"), |name| format!("{name:?}"));
+        if table.ends(&vault) {
+            format!(". The ended backups of {name} go by themselves: 'potluck node vaults' says when")
+        } else if table.has_departed(&vault) {
+            format!(". {name} has left its backups behind: 'potluck node vaults end {id}' frees them")
+        } else {
+            format!(". {name} can follow a narrower scheme with 'potluck vault recode --prune'")
+        }
+    };
+    vaults.take(VAULTS_NAMED).map(way).collect()
 }
 
 /// A warning about shards for which the other nodes have no room; `None` if all fit.
@@ -131,7 +157,7 @@ fn room(status: &StatusReply) -> u64 {
         return 0;
     }
     let taken = status.used.saturating_add(status.trash.saturating_sub(status.trash_ready));
-    (status.capacity - SET_ASIDE.min(status.capacity / 10)).saturating_sub(taken)
+    (status.capacity - SET_ASIDE.min(status.capacity / 10) - full_below(status.capacity)).saturating_sub(taken)
 }
 
 /// The indices of a stripe that this node holds.

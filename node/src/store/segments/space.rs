@@ -86,6 +86,13 @@ pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES.min(total / 20).max(3 * segment_bytes)
 }
 
+/// With less room than this, a store of `capacity` bytes is full. A node that reported room and then refused would be
+/// sent the same shard again and again.
+pub(crate) fn full_below(capacity: u64) -> u64 {
+    let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
+    longest.min(capacity / 20)
+}
+
 /// The dead percentage from which a segment is worth compacting. It falls as space gets short.
 fn dead_percent(need: Need) -> u64 {
     match need {
@@ -223,10 +230,7 @@ impl SegmentStore {
     /// closed. Space that can soon be freed counts as room.
     #[must_use]
     pub fn full(&self) -> bool {
-        // A node that reports room and then refuses would be sent the same shard again and again.
-        let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
-        let least = |space: Space| longest.min(self.capacity.min(space.total) / 20);
-        !self.disk.space().is_ok_and(|space| self.will_take(least(space)))
+        !self.disk.space().is_ok_and(|space| self.will_take(full_below(self.capacity.min(space.total))))
     }
 
     /// Whether a put of `bytes` should wait: the last put found no room, but enough can be freed.
