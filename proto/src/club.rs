@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::change::{Change, Consequences, MemberRoom, NeededDisks};
 pub use self::prospect::Prospect;
-pub use self::record::{ChoiceError, outdated_nodes};
+pub use self::record::{ChoiceError, VOTERS_LIMIT, outdated_nodes};
 use crate::id::NodeId;
 use crate::member::{Aged, MemberTable, SchemeChoice, SignedRecord};
-use crate::planner::{Planner, copies, free_on};
+use crate::planner::{Planner, copies};
 use crate::shares::{self, BOOKS_READ, Disk, Disks, Draft};
 use crate::stripe::Scheme;
 use crate::wire::{Books, StatusReply};
@@ -148,10 +148,10 @@ impl Club {
         let mut books = Vec::new();
         for (node, report) in reports {
             books.extend(report.books.as_ref().map(|books| (node, books)));
-            if let Some((machine, record)) = self.machines.get_mut(&node).zip(table.record(&node)) {
+            if let Some(machine) = self.machines.get_mut(&node) {
                 machine.invites |= report.governs;
                 machine.held = report.used;
-                machine.is_full = free_on(record, Some(report)) == 0;
+                machine.is_full = report.full;
             }
         }
         self.with_books(table, books)

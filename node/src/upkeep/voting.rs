@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::club::Club;
+use potluck_proto::club::{Club, VOTERS_LIMIT};
+use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -43,12 +44,20 @@ async fn follow(core: &Core) {
             core.membership.informed().await;
         }
         let view = views.borrow_and_update().clone();
+        // The planner takes long for a large cluster, whose table changes all the time.
+        if view.ring.nodes().iter().filter(|node| votes(&view, node)).count() > VOTERS_LIMIT {
+            if core.membership.rival().is_none() {
+                core.membership.vote_on_scheme(None);
+            }
+            sleep(RETRY).await;
+            continue;
+        }
         let mut club = view.club().clone();
         refused.take_if(|(then, at)| {
             at.elapsed() >= RETRY || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
         });
         let mut wait = INTERVAL;
-        if refused.is_none() && view.majority() && club.clone().move_if_harmless() {
+        if refused.is_none() && view.majority() && club.has_better_scheme() {
             match with_books(core, &view).await {
                 Some(informed) => {
                     club = informed;
@@ -73,6 +82,10 @@ async fn follow(core: &Core) {
     }
 }
 
+fn votes(view: &View, node: &NodeId) -> bool {
+    !view.has_elders() || view.is_vetted(node)
+}
+
 /// A replaced machine leaves the ring before its successor runs. A vote for the narrower scheme of that moment would
 /// outlast it, so votes wait for up to one [`INTERVAL`].
 fn awaits_replacement(view: &View) -> bool {
@@ -91,8 +104,7 @@ async fn with_books(core: &Core, view: &View) -> Option<Club> {
         return Some(view.club().clone());
     }
     let mut books = gather(core, view).await;
-    let counts = |node: &_| !view.has_elders() || view.is_vetted(node);
-    books.retain(|(node, _)| counts(node));
-    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| counts(node)).count();
+    books.retain(|(node, _)| votes(view, node));
+    let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| votes(view, node)).count();
     are_enough.then(|| view.club().clone().with_books(&view.table, books.iter().map(|(node, books)| (*node, books))))
 }

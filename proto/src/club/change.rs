@@ -86,7 +86,9 @@ impl Club {
     pub fn foresee(&self, changes: &[Change]) -> Consequences {
         let mut after = self.clone();
         after.machines.values_mut().for_each(|machine| machine.is_new = false);
-        let moved: f64 = changes.iter().map(|change| after.apply(change)).sum();
+        let moved: f64 = changes.iter().map(|change| after.alter(change)).sum();
+        after.earn();
+        after.follow_machines();
         after.move_if_harmless();
         let limits_before = self.limits(self.decision, Horizon::Later);
         let limits_at_first = after.limits(after.decision, Horizon::AtFirst);
@@ -143,9 +145,25 @@ impl Club {
         all
     }
 
-    /// Returns the bytes that move.
-    pub(super) fn apply(&mut self, change: &Change) -> f64 {
-        let moved = match change {
+    /// Members earn by the old scheme until a new one is in force, and keep that at first.
+    fn earn(&mut self) {
+        let disks = self.disks();
+        for (zone, own) in disks.contributions() {
+            let earned = own.usable * self.merits.get(zone).copied().unwrap_or(1.0);
+            for member in self.members.iter_mut().filter(|member| member.zone.as_deref() == Some(zone)) {
+                member.earned = Some(member.earned.unwrap_or(0.0).max(earned));
+            }
+        }
+    }
+
+    pub(super) fn apply(&mut self, change: &Change) {
+        self.alter(change);
+        self.follow_machines();
+    }
+
+    /// Returns the bytes that move. The scheme does not follow yet, as a replacement is two changes at once.
+    fn alter(&mut self, change: &Change) -> f64 {
+        match change {
             Change::Join { zone, capacity } => self.join(zone, *capacity),
             Change::Resize { node, capacity } => {
                 let before = self.part_on(node);
@@ -170,9 +188,7 @@ impl Club {
                 self.choice = Some(SchemeChoice { number: 0, scheme: *scheme, machines: self.machines.len() });
                 0.0
             }
-        };
-        self.follow_machines();
-        moved
+        }
     }
 
     /// The id that the next machine to join gets in a forecast.

@@ -52,6 +52,12 @@ impl Club {
         next.is_some()
     }
 
+    /// Whether the machines would carry a better scheme. Only the books tell whether it harms somebody.
+    #[must_use]
+    pub fn has_better_scheme(&self) -> bool {
+        !self.targets().is_empty()
+    }
+
     /// The better schemes, the best first. A person's choice stands until the number of machines changes.
     fn targets(&self) -> Vec<Scheme> {
         let old = self.scheme();
@@ -156,7 +162,7 @@ impl Club {
     #[must_use]
     pub fn misses_goal(&self) -> bool {
         let is_weak = self.scheme().m() < self.vetted().planner().losses_wanted();
-        is_weak && !self.targets().is_empty() && !self.clone().move_if_harmless()
+        is_weak && self.has_better_scheme() && !self.clone().move_if_harmless()
     }
 
     /// The safest scheme that gives a vault's member room to grow.
@@ -165,7 +171,8 @@ impl Club {
         let at = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
         let taken = self.members[at].account.taken_bytes as f64;
         let wanted = GROWTH * taken.max(self.limits(self.decision, Horizon::Sure)[at]);
-        self.choices().into_iter().rfind(|new| self.limits((*new).into(), Horizon::Sure)[at] >= wanted)
+        let dearer = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
+        self.choices().into_iter().rfind(|new| self.limits((*new).into(), Horizon::Sure)[at] >= wanted * dearer(*new))
     }
 
     /// Whether a larger disk would raise the share of a vault's member. It does not if the others cannot match it.

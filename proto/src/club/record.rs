@@ -10,7 +10,7 @@ use crate::stripe::Scheme;
 use crate::whereabouts::SchemeVote;
 
 /// A cluster with more vetted machines records no scheme. One machine hardly changes what the planner finds there.
-const VOTERS_LIMIT: usize = 32;
+pub const VOTERS_LIMIT: usize = 32;
 
 /// With so many sixteenths of its disk in use, a founder has more than a share of three copies would hold.
 const TOO_FULL_FOR_THREE: u8 = 3;

@@ -175,6 +175,42 @@ fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_decre
 }
 
 #[test]
+fn a_vote_with_too_little_parity_is_void_even_from_most_nodes() {
+    let mut signed = SignedClub::of(&[100; 5]);
+    let vote = SchemeVote { scheme: scheme("4+1"), awaited: 0, choice: 0, promised: 0, given: 0 };
+    (0..3).for_each(|number| signed.cast(number, Some(vote)));
+    assert_eq!(signed.club().scheme(), scheme("2+2"));
+}
+
+#[test]
+fn the_first_vote_after_an_upgrade_decides_nothing() {
+    let mut signed = SignedClub::of(&[]);
+    for software in ["potluck 0.4.0", NEW] {
+        (0..6).for_each(|number| signed.run(number, 100, software, (&key(99)).into()));
+    }
+    signed.cast(0, Some(SchemeVote { scheme: scheme("1+1"), awaited: 0, choice: 0, promised: 0, given: 0 }));
+    assert!(!signed.club().is_recorded());
+    assert_eq!(signed.club().scheme(), scheme("2+4"));
+}
+
+#[test]
+fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
+    for machines in 3..=8 {
+        let club = SignedClub::of(&vec![100; machines]).club();
+        let after = club.foresee(&[Change::Join { zone: "1".into(), capacity: 100 * GB }, Change::Retire(node(1))]);
+        assert_eq!(after.scheme, club.scheme().to_string());
+    }
+}
+
+#[test]
+fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
+    let mut club = SignedClub::of(&[120, 360, 240, 240, 160]).club();
+    club.apply(&Change::Choose(scheme("2+3")));
+    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 110 * GB);
+    assert_eq!(club.roomier(&vault(1)), Some(scheme("2+2")));
+}
+
+#[test]
 fn a_leave_names_the_way_in_and_the_inviter() {
     let mut club = SignedClub::of(&[100; 4]).club();
     club.machines.iter_mut().for_each(|(id, machine)| machine.is_hidden = *id != node(0));
