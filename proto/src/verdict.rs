@@ -109,7 +109,7 @@ pub struct Overview {
     pub stripes: Stripes,
     /// Every vault. Only nodes are told the use.
     pub vaults: Vec<VaultUse>,
-    /// Members and lost nodes, by zone and label.
+    /// Members, and lost nodes without a successor, by zone and label.
     pub members: Vec<Member>,
 }
 

@@ -78,10 +78,12 @@ pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<Nod
         let accused: BTreeSet<NodeId> = status.excluded.iter().filter_map(|id| NodeId::from_slice(id)).collect();
         accused.into_iter().for_each(|node| *accusers.entry(node).or_default() += 1);
     }
+    let replaced = BTreeSet::from_iter(table.replaced().map(|(node, _)| node));
     let member = |record: &SignedRecord| {
         let (id, status) = (record.node(), heard.get(&record.node()));
         let state = match (table.standing(&id)?, status) {
             (Standing::Left | Standing::Evicted, _) => return None,
+            (Standing::Lost, _) if replaced.contains(&id) => return None,
             (Standing::Lost, _) => State::Lost,
             (_, None) => State::Away,
             _ if accusers.get(&id).is_some_and(|count| *count >= heard.len().div_ceil(3).max(2)) => State::Excluded,

@@ -16,7 +16,8 @@ use crate::tasks::status::Reports;
 const LIST_COLUMNS: usize = 400;
 
 pub(super) fn nodes(reports: &Reports) -> Table {
-    let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(|node| node.standing != Standing::Left).collect();
+    let is_listed = |node: &&NodeStatus| node.standing == Standing::Evicted || reports.member(node.node).is_some();
+    let mut nodes: Vec<&NodeStatus> = reports.nodes.iter().filter(is_listed).collect();
     nodes.sort_by_cached_key(|node| (node.record.cert.zone(), reports.label(node.node)));
     let mut table = Table::new(0, &[4, 5, 6]);
     table.head(&["machine", "node", "zone", "state", "used", "of", "shards", "version", "reached"]);
