@@ -62,6 +62,24 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     ends 1 tells cat 'has replaced'
 }
 
+case_a_replaced_computer_that_stays_off_is_retired_when_the_wait_ends() {
+    club
+    cat_has_photos
+    at cat potluck agent stop
+    ends 0 at kate potluck recover --yes --replace --sheet "$here/cat.txt"
+    at kate potluck agent stop
+    backs_up kate
+    at cat potluck snapshots
+    record=home/kate/keys/default/recovery.json
+    until_ms=$(grep -oP '"until_ms":\K\d+' $record)
+    same $(((until_ms / 1000 - EPOCHSECONDS + 3600) / 86400)) 30
+    sed -i "s/$until_ms/1/" $record
+    backs_up kate
+    ends 4 at cat potluck snapshots
+    ends 1 tells kate 'has not made its last backup'
+    [[ $(at kate potluck agent status --json || true) =~ changed.on.cat-pc.since.*is.only.there ]]
+}
+
 case_a_newer_backup_with_a_large_loss_replaces_nothing() {
     club
     cat_has_photos
