@@ -64,7 +64,15 @@ pub struct Ring {
 /// the shards that the newcomer should hold move.
 #[must_use]
 pub fn points_of(capacity: u64) -> u64 {
+    #[cfg(feature = "testing")]
+    let capacity = capacity.saturating_mul(MODEL_SCALE.get());
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
+}
+
+#[cfg(feature = "testing")]
+thread_local! {
+    /// Each byte of a simulation on this thread stands for so many. Unscaled, all disks below 16 GiB weigh the same.
+    pub static MODEL_SCALE: std::cell::Cell<u64> = const { std::cell::Cell::new(1) };
 }
 
 /// The positions of a node's first `count` points, unsorted. Each is a `u64` with its lowest [`NODE_BITS`] bits cut.

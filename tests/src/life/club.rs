@@ -24,6 +24,9 @@ use crate::sim::Network;
 
 const MB: u64 = 1_000_000;
 
+/// The ring weighs each disk as if it were so many times as large.
+const SCALE: u64 = 20_000;
+
 /// No life takes more days.
 const DAYS: u32 = 3000;
 
@@ -57,6 +60,7 @@ struct ClubLife {
 /// Lives a club that grows to `most` members. That of each tenth seed has equal disks.
 pub fn live(seed: u64, most: usize) -> anyhow::Result<ClubReport> {
     desk::simulate(seed, DAYS, move |network| async move {
+        potluck_proto::ring::MODEL_SCALE.set(SCALE);
         let mut life = ClubLife::found(network, seed).await?;
         if let Err(error) = life.grow_and_shrink(most).await {
             life.fault("the life cannot go on", format!("{error:#}"));
@@ -123,6 +127,7 @@ impl ClubLife {
     }
 
     fn fault(&mut self, kind: &'static str, example: String) {
+        tracing::info!(kind, example);
         let change = self.report.story.len();
         self.report.faults.entry(kind).or_insert_with(|| (0, format!("change {change}: {example}"))).0 += 1;
     }

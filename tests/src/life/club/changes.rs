@@ -169,6 +169,7 @@ impl ClubLife {
             if why.is_empty() {
                 break;
             }
+            tracing::info!(why);
             ensure!(tries < 8, "no advice lets a member leave: {why}");
             self.report.remedies.insert("room-to-leave".into());
             self.double_smallest_disk(Some(at)).await?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 pub(super) use potluck_proto::club::Change;
@@ -80,6 +81,11 @@ impl ClubLife {
 
     /// Returns the rooms as they are.
     pub(super) async fn check_forecast(&mut self, forecast: Consequences) -> anyhow::Result<BTreeMap<String, u64>> {
+        if self.scheme().await?.to_string() != forecast.scheme {
+            // The nodes read the books once an hour.
+            self.desk.sleep(Duration::from_secs(2 * 3600)).await;
+            tokio::time::sleep(Duration::from_secs(120)).await;
+        }
         let rooms = self.rooms().await?;
         let scheme = self.scheme().await?;
         self.report.story.last_mut().into_iter().for_each(|change| *change += &format!(": {scheme}"));
@@ -94,7 +100,8 @@ impl ClubLife {
             // A share moves from the one figure to the other day by day.
             let foreseen = room.clamp(member.room.min(member.room_at_first), member.room.max(member.room_at_first));
             if room.abs_diff(foreseen) > room / 10 {
-                self.fault("a forecast has the wrong room", format!("{}: {} for {room}", member.name, member.room));
+                self.fault("a forecast has the wrong room", format!("{room} after {member:?}"));
+                self.survey().await?;
             }
         }
         Ok(rooms)

@@ -108,6 +108,7 @@ impl ClubLife {
     async fn back_up(&mut self, at: usize) -> anyhow::Result<Option<String>> {
         self.seat(at);
         let exit = self.desk.run(&["agent", "work"]).await?;
+        tracing::debug!(member = self.friends[at].name, exit.out, exit.err);
         for recoded in objects(&exit).iter().filter(|object| object["weak"].is_u64()) {
             let scheme: Scheme = recoded["scheme"].as_str().context("no scheme")?.parse()?;
             self.friends[at].recoded +=
