@@ -6,6 +6,7 @@ use std::fs;
 use std::ops::Range;
 
 use anyhow::{Context, ensure};
+use potluck_engine::agent::{AgentFile, Journal, Outcome};
 use potluck_engine::recovery::Recovery;
 
 use super::Member;
@@ -64,6 +65,11 @@ impl Member {
         self.swap(&mut other)?;
         let before = self.folder.expected()?;
         self.desk.run(&["agent", "work"]).await?;
+        // A backup with a gap is not the last, so the member makes room first.
+        if Journal::read(&self.desk.vault).runs.last().is_some_and(|run| run.outcome == Outcome::Crowded) {
+            self.desk.run(&["prune", "--now", "--words", &self.desk.sheet()]).await?;
+            self.desk.run(&["agent", "work"]).await?;
+        }
         self.desk.run(&["agent", "look"]).await?;
         let notices = self.desk.wake().await?;
         self.inbox.compare(&mut self.desk, &notices, &mut self.judge).await?;
