@@ -28,6 +28,8 @@ pub(crate) enum Handoff {
     Drop { keeper: NodeId, is_home: bool },
     /// It goes to the first of these nodes that takes it.
     Send(Vec<NodeId>),
+    /// `keeper` has it too, but is new. The first of the vetted `takers` that takes it keeps a second copy.
+    Cover { keeper: NodeId, takers: Vec<NodeId> },
     /// The ring has no node for it. The stripe does without it, once these nodes have proved their own shards.
     Forgo(Vec<(NodeId, usize)>),
 }
@@ -133,7 +135,11 @@ impl Placement<'_> {
         let assignment = plan::assignment(&facts);
         let mut others = plan::holders(&facts);
         others.retain(|(node, _)| *node != me && walk.contains(node));
-        let may_hold = |node: &&NodeId| self.at.view.table.takes_shards(node) || facts.live.contains_key(node);
+        let refusing = self.at.refusals.of(self.census.vault, self.census.len, self.at.now);
+        // A node that does not call itself full may still lack room for a shard of this size.
+        let has_room =
+            |node: &NodeId| self.at.view.table.takes_shards(node) && (refusing.over_quota || !refusing.has(node));
+        let may_hold = |node: &&NodeId| has_room(node) || facts.live.contains_key(node);
         let ring: Vec<&NodeId> = walk.iter().filter(may_hold).collect();
         // Each of these that is up has a shard that counts. An absent one without a shard gets it from repair.
         let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
@@ -152,7 +158,11 @@ impl Placement<'_> {
                 Some(keeper) if !is_new(&keeper) || takers.iter().all(is_new) => {
                     Handoff::Drop { keeper, is_home: home == Some(keeper) && self.census.homes.contains(&keeper) }
                 }
-                _ => Handoff::Send(takers),
+                Some(keeper) => {
+                    takers.retain(|node| !is_new(node));
+                    Handoff::Cover { keeper, takers }
+                }
+                None => Handoff::Send(takers),
             }
         };
         self.mine().map(|index| (index, handoff(index))).collect()

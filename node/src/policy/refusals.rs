@@ -134,11 +134,10 @@ impl Refusals {
         self.0.lock().entry((Some(VaultTag::from(&vault)), node)).and_modify(|refusal| refusal.is_deleted = true);
     }
 
-    /// Whether most nodes of the `ring` say that, or so many that no other is asked.
+    /// Whether a node of the `ring` has said that.
     pub(crate) fn is_deleted_elsewhere(&self, vault: VaultTag, ring: &[NodeId]) -> bool {
         let known = self.0.lock();
-        let has_deleted = |node: &&NodeId| known.get(&(Some(vault), **node)).is_some_and(|it| it.is_deleted);
-        ring.iter().filter(has_deleted).count() >= SAME_REFUSED.min(ring.len() / 2 + 1)
+        ring.iter().any(|node| known.get(&(Some(vault), *node)).is_some_and(|refusal| refusal.is_deleted))
     }
 
     /// Records that a node accepted a shard of this vault.

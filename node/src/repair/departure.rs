@@ -59,11 +59,16 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
                 }
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
-                    let Some(taker) = offer(core, view, stripe, index, targets).await else { continue };
+                    // Another leaving node may choose the same taker, so only the next look can drop the shard.
+                    taken.extend(offer(core, view, stripe, index, targets).await);
+                }
+                Handoff::Cover { keeper, mut takers } => {
+                    takers.retain(|node| !taken.contains(node));
+                    let Some(taker) = offer(core, view, stripe, index, takers).await else { continue };
                     taken.insert(taker);
-                    // By the next look, the taker may have passed the shard on to a home that only it has vetted.
-                    let keeps = view.is_vetted(&taker) && told.tell(core, taker).await;
-                    if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, taker).await {
+                    // A taker that has vetted the keeper already would drop its copy before the next look.
+                    let holders = vec![(taker, index), (keeper, index)];
+                    if forgo(core, view, &mut told, (stripe, index), holders).await {
                         changed.insert(view.me);
                     }
                 }
@@ -74,8 +79,8 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
     moved
 }
 
-/// Whether the stripe's vault has ended, and the others have deleted it. A node that joined later, or was often off,
-/// would keep it for up to 90 days more.
+/// Whether the stripe's vault has ended, and another node has deleted it. That node may be the only place for a
+/// shard, and one that joined later, or was often off, would keep the vault for up to 90 days more.
 fn is_unwanted(core: &Core, view: &View, stripe: &StripeId) -> bool {
     let held = core.store.held(stripe);
     core.endings.is_ending(&held)

@@ -139,18 +139,20 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
 }
 
 #[test]
-fn a_node_can_leave_with_an_ended_vault_that_the_others_have_deleted() {
+fn a_node_can_leave_with_an_ended_vault_that_another_has_deleted() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
         let vault = session.vault_id();
         store(&session, &BTreeMap::from([("left behind", noise(1, 100_000))])).await;
         cluster.end_vault(vault, true).await.unwrap();
-        heard(&cluster, vault, true).await;
-        let late = (1..NODES).find(|number| owned(&cluster, vault)[*number] > 0).unwrap();
-        let others = Vec::from_iter((0..NODES).filter(|number| *number != late));
-        cluster.age(&others, 91 * DAY).await.unwrap();
-        let is_deleted = |cluster: &SimCluster| others.iter().all(|number| owned(cluster, vault)[*number] == 0);
-        cluster.until("the others have deleted it", Duration::from_secs(1800), is_deleted).await.unwrap();
+        let all_count = |cluster: &SimCluster| cluster.running().all(|node| node.core().endings.of(&vault).is_some());
+        cluster.until("the countdowns have begun", Duration::from_secs(300), all_count).await.unwrap();
+        let late = (1..NODES).max_by_key(|number| owned(&cluster, vault)[*number]).unwrap();
+        // No other node lacks a shard of the file's stripe.
+        let early = (0..NODES).min_by_key(|number| owned(&cluster, vault)[*number]).unwrap();
+        cluster.age(&[early], 91 * DAY).await.unwrap();
+        let is_deleted = |cluster: &SimCluster| owned(cluster, vault)[early] == 0;
+        cluster.until("one node has deleted it", Duration::from_secs(1800), is_deleted).await.unwrap();
         assert!(owned(&cluster, vault)[late] > 0);
         cluster.node(late).unwrap().core().leave().await.unwrap();
         let has_left = |cluster: &SimCluster| cluster.node(late).is_some_and(|node| node.core().left());

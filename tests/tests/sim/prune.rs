@@ -148,7 +148,10 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
 #[test]
 fn a_node_that_is_full_of_trash_still_counts_as_giving_its_space() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let (mut cluster, session) = vaults::founded(network, seed(), quick(), 3, 3).await;
+        let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
+        cluster.grow(3, 3).await.unwrap();
+        cluster.settled(Duration::from_secs(60)).await.unwrap();
+        let session = vaults::create(&mut cluster, "1+2".parse().unwrap()).await.unwrap();
         store(&session, &BTreeMap::from([("gone", noise(1, 6_000_000))])).await;
         remove(&session, "gone").await;
         swept(&session, prune(&session).await, 3).await;

@@ -84,6 +84,30 @@ fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
 }
 
 #[test]
+fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
+    let (mut world, mut ledger) = stand_in();
+    let mut elders = MemberTable::new(world.view.table.cluster());
+    for record in world.view.table.records().filter(|record| record.node() != world.walk[4]) {
+        elders.add_record(record.clone());
+    }
+    let mut arrivals = potluck_proto::member::Arrivals::default();
+    arrivals.follow(&elders, Default::default());
+    Arc::make_mut(&mut world.view).aged = Arc::new(arrivals.aged_by(|_| true));
+    world.held.insert(4, 4);
+    let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+    let takers = [6, 7, 9].map(|place| world.walk[place]).into();
+    assert_eq!(handoff, Handoff::Cover { keeper: world.walk[4], takers });
+}
+
+#[test]
+fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
+    let (mut world, mut ledger) = stand_in();
+    [4, 6, 7, 9].into_iter().for_each(|place| refuse(&world, place));
+    let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+    assert!(matches!(&handoff, Handoff::Forgo(holders) if holders.len() == 5), "{handoff:?}");
+}
+
+#[test]
 fn a_move_is_told_to_the_holders_and_homes_that_are_up() {
     let (mut world, mut ledger) = stand_in();
     world.held.insert(9, 1);
