@@ -108,7 +108,7 @@ fn second_earlier_votes(core: &Core) {
     if !is_newcomer || view.ring.len() > WITNESSES + 1 {
         return;
     }
-    for record in table.members().filter(|record| record.node() != view.me) {
+    for record in table.electors().filter(|node| *node != view.me).filter_map(|node| table.record(&node)) {
         let node = record.node();
         let earlier = witnesses(&node, table.members().map(|record| record.node()).filter(|by| *by != view.me));
         if 2 * earlier.iter().filter(|by| table.has_vote(node, **by)).count() > earlier.len() {

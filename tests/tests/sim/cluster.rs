@@ -12,6 +12,7 @@ use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::member::Standing;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::CallError;
+use potluck_proto::vote::Vote;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
@@ -682,5 +683,29 @@ fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
         }
         cluster.start(0).await.unwrap();
         session.cluster().connect().await.unwrap();
+    });
+}
+
+#[test]
+fn a_retired_partner_stays_lost_while_friends_join_and_its_survivor_leaves() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let settings = potluck_node::config::Settings { lost_after: None, ..quick() };
+        let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
+        cluster.grow(2, 2).await.unwrap();
+        cluster.settled(seconds(60)).await.unwrap();
+        let dead = cluster.id(1);
+        cluster.destroy(1).await;
+        let survivor = cluster.node(0).unwrap().core().clone();
+        let table = survivor.membership.view().table.clone();
+        let generation = table.record(&dead).unwrap().generation;
+        survivor.membership.vote(Vote::cast(table.cluster(), dead, generation, &survivor.identity.key, 0));
+        for number in 2..4 {
+            cluster.grow(number + 1, 4).await.unwrap();
+            let has_voted = |it: &SimCluster| survivor.membership.view().table.has_vote(dead, it.id(number));
+            cluster.until("the newcomer has voted too", seconds(20), has_voted).await.unwrap();
+        }
+        survivor.leave().await.unwrap();
+        cluster.until("the survivor has left", seconds(600), |_| survivor.left()).await.unwrap();
+        assert_eq!(survivor.membership.view().table.standing(&dead), Some(Standing::Lost));
     });
 }
