@@ -449,6 +449,8 @@ struct Operator {
     peer: Peer,
     cluster: ClusterId,
     is_key_locked: bool,
+    /// The node's folder.
+    data: PathBuf,
     /// The cluster's key, once its words were read.
     lent: std::cell::OnceCell<[u8; 32]>,
 }
@@ -472,7 +474,8 @@ impl Operator {
         let gate = Arc::new(OperatorGate { cert });
         let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
-        Ok(Self { endpoint, peer, cluster, is_key_locked: identity::is_key_locked(data), lent: Default::default() })
+        let is_key_locked = identity::is_key_locked(data);
+        Ok(Self { endpoint, peer, cluster, is_key_locked, data: data.into(), lent: Default::default() })
     }
 
     /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.

@@ -5,13 +5,15 @@ use std::io::{self, IsTerminal};
 use anyhow::ensure;
 use clap::Args;
 use potluck_proto::club::{Change, Club};
-use potluck_proto::member::{Aged, MemberTable};
+use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 
 use super::reports::gather;
 use super::{DONE, Operator, Own};
 use crate::config::Switch;
+use crate::identity;
+use crate::parts::system_clock;
 
 /// Options of `scheme`.
 #[derive(Debug, Args)]
@@ -27,7 +29,9 @@ pub struct SchemeArgs {
 pub(super) async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, Club)> {
     let (table, replies) = gather(operator).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
-    let club = Club::of(&table, &Aged::default()).with_reports(&table, reports);
+    // Without the file, the node vets all machines anew, too.
+    let aged = identity::arrivals(&operator.data).unwrap_or_default().aged_at(system_clock()());
+    let club = Club::of(&table, &aged).with_reports(&table, reports);
     Ok((table, club))
 }
 
@@ -91,7 +95,7 @@ fn list(table: &MemberTable, club: &Club) -> anyhow::Result<u8> {
         return Ok(DONE);
     }
     if club.signed_scheme() != club.scheme() {
-        say!("It keeps room for a third copy. If you choose 1+1, a third machine may not make the data safer.");
+        say!("It keeps room for a third copy. Choosing 1+1 below frees that room for your files.");
     }
     for scheme in club.choices() {
         say!("\nWith 'potluck node scheme {scheme}':\n{}", club.foresee(&[Change::Choose(scheme)]));

@@ -57,6 +57,13 @@ impl Arrivals {
         self.aged_by(|seen| seen.has_lasted(VETTING, now))
     }
 
+    /// The same by the date alone, in milliseconds since 1970.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn aged_at(&self, wall_ms: u64) -> Aged {
+        self.aged_by(|seen| seen.left(VETTING, Stamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero())
+    }
+
     /// The same by another rule, for a device, which has no running time.
     #[must_use]
     pub fn aged_by(&self, is_old: impl Fn(Stamp) -> bool) -> Aged {

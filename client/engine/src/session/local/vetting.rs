@@ -1,7 +1,7 @@
 //! When this device has first seen each machine of the cluster. See [`Arrivals`].
 
 use potluck_proto::clocks::Stamp;
-use potluck_proto::member::{Arrivals, VETTING};
+use potluck_proto::member::Arrivals;
 
 use crate::session::Session;
 
@@ -19,13 +19,13 @@ impl Session {
         // Most of the nodes may be the very ones in question, so their clocks can only lengthen the wait.
         let own_ms = self.inner.clock.own_ms();
         let behind_ms = self.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
-        let [now, seen] = [0, behind_ms].map(|ms| Stamp { wall_ms: Some(own_ms.saturating_add(ms)), running_ms: 0 });
+        let seen = Stamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };
         let (mut arrivals, members) = (self.arrivals(), self.cluster().members());
         if arrivals.follow(&members.table(), seen)
             && let Err(error) = self.folder().replace(FILE, &arrivals.encode())
         {
             tracing::warn!(%error, "cannot save the list of arrivals");
         }
-        members.set_aged(arrivals.aged_by(|since| since.left(VETTING, now).is_zero()));
+        members.set_aged(arrivals.aged_at(own_ms));
     }
 }
