@@ -65,6 +65,8 @@ pub struct Club {
     members: Vec<Draft>,
     /// The part of its usable space that each member has earned, by its zone.
     merits: BTreeMap<String, f64>,
+    /// The bytes of one shard of each stripe, if the nodes have counted their stripes. No machine takes more.
+    one_shard_each: Option<f64>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -78,6 +80,8 @@ struct ClubMachine {
     invites: bool,
     /// Bytes of files that its member was promised, once it has said so.
     promised: Option<u64>,
+    /// It is one of two machines that keep room for a third copy.
+    awaits_third: bool,
 }
 
 impl Club {
@@ -87,6 +91,7 @@ impl Club {
         let has_elders = aged.elders(table).is_some();
         let machine = |record: &SignedRecord| {
             let node = record.node();
+            let vote = record::vote_of(table, &node);
             let machine = ClubMachine {
                 is_new: has_elders && !aged.vets(table, &node),
                 held: record.used(),
@@ -94,7 +99,8 @@ impl Club {
                 is_hidden: table.way(&node).is_hidden(),
                 // Only the founder's certificate has no limit.
                 invites: record.cert.capacity_limit() == 0 || table.mandate(&node).is_some(),
-                promised: record::vote_of(table, &node).map(|vote| vote.promised),
+                promised: vote.filter(|vote| vote.given <= record.weight()).map(|vote| vote.promised),
+                awaits_third: vote.is_some_and(|vote| vote.awaited == 3),
             };
             (node, machine)
         };
@@ -108,6 +114,7 @@ impl Club {
             machines: table.members().filter(|record| !record.leaving).map(machine).collect(),
             members: Vec::new(),
             merits: BTreeMap::new(),
+            one_shard_each: None,
         };
         club.members = shares::drafts(table, &club.disks(), &[]);
         if let Some(recorded) = club.median_vote(table) {
@@ -145,6 +152,11 @@ impl Club {
         table: &MemberTable,
         reports: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
     ) -> Self {
+        let reports = Vec::from_iter(reports);
+        let sum = |figure: fn(&StatusReply) -> u64| reports.iter().map(|(_, it)| figure(it) as f64).sum::<f64>();
+        let stripes = sum(|it| it.stripes_whole) + sum(|it| it.stripes_degraded) + sum(|it| it.stripes_at_risk);
+        let are_counted = stripes > 0.0 && sum(|it| it.stripes_unknown) == 0.0;
+        self.one_shard_each = are_counted.then(|| stripes * sum(|it| it.used) / sum(|it| it.shards).max(1.0));
         let mut books = Vec::new();
         for (node, report) in reports {
             books.extend(report.books.as_ref().map(|books| (node, books)));

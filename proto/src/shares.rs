@@ -203,7 +203,7 @@ impl Shares {
 }
 
 /// The largest number up to `most` that `fits`, or 0.
-fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
+pub(crate) fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
     let (mut low, mut high) = (if fits(most) { most } else { 0.0 }, most);
     while high - low > most * 1e-6 {
         let middle = f64::midpoint(low, high);

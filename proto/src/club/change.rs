@@ -6,7 +6,7 @@ use super::{Club, ClubMachine, Horizon, overhead};
 use crate::id::{NodeId, VaultId};
 use crate::member::SchemeChoice;
 use crate::planner::Machine;
-use crate::shares::{Account, CREDIT, Disk, Draft};
+use crate::shares::{Account, CREDIT, Disk, Draft, largest};
 use crate::stripe::Scheme;
 
 /// Something that a member is about to do. Capacities are bytes.
@@ -62,6 +62,9 @@ pub struct MemberRoom {
     pub room_at_first: u64,
     /// Its room falls below what it stores.
     pub is_crowded_out: bool,
+    /// It has a share, but no machine that earns it.
+    #[serde(default)]
+    pub gives_nothing: bool,
 }
 
 /// So many more machines, each with so many bytes.
@@ -97,6 +100,7 @@ impl Club {
         {
             let before = limits_before.get(at).copied();
             let taken = member.account.taken_bytes as f64;
+            let has_machine = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
             members.extend((member.is_active && before.is_none_or(|before| before + limit > 0.0)).then(|| {
                 MemberRoom {
                     name: member.account.name.clone(),
@@ -105,6 +109,7 @@ impl Club {
                     room: (limit / overhead(after.scheme())) as u64,
                     room_at_first: (limits_at_first[at] / overhead(after.scheme())) as u64,
                     is_crowded_out: limit < taken && Some(limit) < before,
+                    gives_nothing: member.has_share && !has_machine,
                 }
             }));
         }
@@ -167,8 +172,12 @@ impl Club {
             Change::Join { zone, capacity } => self.join(zone, *capacity),
             Change::Resize { node, capacity } => {
                 let before = self.part_on(node);
-                self.disks.iter_mut().filter(|it| it.node == *node).for_each(|it| it.machine.capacity = *capacity);
-                self.machines.entry(*node).and_modify(|machine| machine.promised = None);
+                let disk = self.disks.iter_mut().find(|disk| disk.node == *node);
+                if let Some((disk, machine)) = disk.zip(self.machines.get_mut(node)) {
+                    machine.promised = machine.promised.filter(|_| *capacity >= disk.machine.capacity);
+                    machine.is_full &= *capacity <= disk.machine.capacity;
+                    disk.machine.capacity = *capacity;
+                }
                 (self.part_on(node) - before).abs() * self.held()
             }
             Change::Leave(node) => {
@@ -227,22 +236,34 @@ impl Club {
         disks.usable(node) as f64 / disks.room().max(1) as f64
     }
 
-    /// The others take a machine's shards, unless each of them has a shard of every stripe.
+    /// The others take a machine's shards, as far as they have room and lack a shard of the same stripes.
     fn remove(&mut self, node: &NodeId) -> f64 {
-        let all = self.held();
+        let most = self.one_shard_each.unwrap_or(self.held() / self.scheme().n() as f64);
         let Some(gone) = self.machines.remove(node) else { return 0.0 };
-        let held = gone.held as f64;
-        if self.machines.len() < self.scheme().n() {
-            for Draft { account, .. } in &mut self.members {
-                account.taken_bytes = (account.taken_bytes as f64 * (1.0 - held / all.max(1.0))) as u64;
+        let held = (gone.held as f64).max(1.0);
+        let gains = |part: f64| {
+            self.ring().filter(|(_, machine)| !machine.is_full).map(move |(disk, machine)| {
+                let offered = disk.offered() as f64;
+                (disk.node, (most.min(offered) - machine.held as f64).clamp(0.0, part * offered))
+            })
+        };
+        let total = |part| gains(part).map(|(_, bytes)| bytes).sum::<f64>();
+        let part = largest(1.0, |part| total(part) <= gone.held as f64);
+        let moved = total(part);
+        let gains = Vec::from_iter(gains(part));
+        for (taker, bytes) in &gains {
+            self.machines.entry(*taker).and_modify(|it| it.held = it.held.saturating_add(*bytes as u64));
+        }
+        let all = self.held() + held - moved;
+        for Draft { account, spread, .. } in &mut self.members {
+            // A machine that is off has shown no books.
+            let own = spread.remove(node).map_or(account.taken_bytes as f64 / all, |bytes| bytes as f64 / held);
+            account.taken_bytes = account.taken_bytes.saturating_sub((own * (held - moved)) as u64);
+            for (taker, bytes) in &gains {
+                let there = spread.entry(*taker).or_default();
+                *there = there.saturating_add((own * bytes) as u64);
             }
-            return 0.0;
         }
-        let disks = self.disks();
-        for (node, machine) in &mut self.machines {
-            let part = disks.usable(node) as f64 / disks.room().max(1) as f64;
-            machine.held = machine.held.saturating_add((held * part) as u64);
-        }
-        held
+        moved
     }
 }

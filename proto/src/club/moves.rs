@@ -68,19 +68,51 @@ impl Club {
         let planner = self.vetted().planner();
         let chosen = self.choice.map_or(0, |it| it.scheme.m());
         let levels = (old.m()..=planner.losses_wanted().max(old.m()).max(chosen)).rev();
-        levels.flat_map(|losses| planner.best_for(losses)).filter(|new| planner.improves(old, *new)).collect()
+        // The vetted machines alone may be too few for a scheme that suits the whole club.
+        let whole = self.planner();
+        let improves = |new: &Scheme| planner.improves(old, *new) && whole.improves(old, *new);
+        levels.flat_map(|losses| planner.best_for(losses)).filter(improves).collect()
     }
 
     /// Whether no share would hold less, however full it is.
     fn is_free(&self, new: Scheme) -> bool {
-        let before = self.disks();
+        let before = self.without_third().disks();
         let after = self.disks_for(new.into());
         let paid_for = overhead(self.scheme()).max(self.decision.awaited.into());
         let stays_usable = |node: &NodeId| after.usable(node) as f64 >= AS_MUCH * before.usable(node) as f64;
         overhead(new) <= paid_for && self.machines.keys().all(stays_usable) && self.disks_have_room(new)
     }
 
+    /// A club of two as it was before its third machine came. Any other club stays as it is.
+    fn without_third(&self) -> Self {
+        let mut club = self.clone();
+        let awaits = |node: &NodeId| self.machines.get(node).is_some_and(|machine| machine.awaits_third);
+        if self.decision.awaited == 3 && self.machines.keys().filter(|node| awaits(node)).count() == 2 {
+            club.disks.retain(|disk| awaits(&disk.node));
+        }
+        club
+    }
+
     fn is_harmless(&self, new: Scheme) -> bool {
+        // Shares give way while a club is overfull, but a move outlasts that.
+        self.keeps_rooms(new) && self.emptied().keeps_rooms(new) && self.data_fits(new)
+    }
+
+    /// The same club without any data.
+    fn emptied(&self) -> Self {
+        let mut club = self.clone();
+        for machine in club.machines.values_mut() {
+            machine.held = 0;
+            machine.is_full = false;
+        }
+        for member in &mut club.members {
+            member.account.taken_bytes = 0;
+            member.spread.clear();
+        }
+        club
+    }
+
+    fn keeps_rooms(&self, new: Scheme) -> bool {
         let old = self.scheme();
         let planner = self.planner();
         let rooms = self.rooms(self.decision).into_iter().zip(self.rooms(new.into()));
@@ -88,7 +120,6 @@ impl Club {
             |(member, (before, after)): (&Draft, (f64, f64))| after >= AS_MUCH * before.min(self.promised(member));
         (old.m() < 2 || planner.room(new) as f64 >= LEAST_ROOM * planner.room(old) as f64)
             && self.members.iter().zip(rooms).all(keeps_promise)
-            && self.data_fits(new)
     }
 
     /// Whether everybody's data has room to grow with a `new` scheme, or no less than before.
@@ -142,13 +173,14 @@ impl Club {
         (CREDIT * disks.part * usable / overhead(decision.scheme)) as u64
     }
 
-    /// The same for a `node` that has just joined. It holds whether or not the scheme moves now.
+    /// The same for a `node` that has just joined, or gives more. It holds with each scheme that the others' promises
+    /// allow, as the node cannot tell when their data will fit.
     pub(super) fn promise_to_newcomer(&self, node: NodeId, zone: &str) -> u64 {
-        let mut moved = self.clone();
-        moved.machines.values_mut().for_each(|machine| machine.is_new = false);
-        moved.machines.entry(node).and_modify(|machine| machine.promised = Some(0));
-        moved.move_if_harmless();
-        self.promise(zone, self.decision).min(self.promise(zone, moved.decision))
+        let mut later = self.emptied();
+        later.machines.values_mut().for_each(|machine| machine.is_new = false);
+        later.machines.entry(node).and_modify(|machine| machine.promised = Some(0));
+        let allowed = later.targets().into_iter().filter(|new| later.keeps_rooms(*new));
+        allowed.map(|new| self.promise(zone, new.into())).fold(self.promise(zone, self.decision), u64::min)
     }
 
     /// A safer scheme in which everybody's data fits, but which costs promised room. A person may choose it.

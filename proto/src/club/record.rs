@@ -100,6 +100,7 @@ impl Club {
         let zone = record.cert.zone();
         let promised = match earlier {
             Some(vote) if vote.given == record.weight() => vote.promised,
+            Some(vote) if vote.given < record.weight() => vote.promised.max(club.promise_to_newcomer(node, zone)),
             None if record.life <= 1 => club.promise_to_newcomer(node, zone),
             _ => club.promise(zone, club.decision),
         };

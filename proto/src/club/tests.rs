@@ -228,6 +228,79 @@ fn a_newcomer_hears_which_disk_limits_it_and_what_a_quota_holds() {
     assert_eq!([("new", 0), ("new", 40 * GB), ("0", 0)].map(files), [0, 20, 33]);
 }
 
+#[test]
+fn a_machine_that_is_full_for_now_does_not_raise_a_newcomers_promise() {
+    let mut club = SignedClub::of(&[100; 5]).club();
+    let new = club.next_node();
+    club.machines.get_mut(&node(1)).unwrap().is_full = true;
+    club.apply(&Change::Join { zone: "new".into(), capacity: 300 * GB });
+    assert!(!club.clone().move_if_harmless());
+    club.machines.get_mut(&new).unwrap().promised = Some(club.promise_to_newcomer(new, "new"));
+    club.machines.get_mut(&node(1)).unwrap().is_full = false;
+    club.move_if_harmless();
+    assert_eq!(club.scheme(), scheme("3+3"));
+}
+
+#[test]
+fn an_overfull_club_does_not_move_below_a_promise() {
+    let mut club = SignedClub::of(&[60, 300, 300, 300]).club();
+    club.decision = scheme("2+2").into();
+    club.machines.values_mut().for_each(|machine| machine.held = 52 * GB);
+    club.members.iter_mut().find(|member| member.account.vaults == [vault(1)]).unwrap().account.taken_bytes = 100 * GB;
+    club.members.iter_mut().find(|member| member.account.vaults == [vault(2)]).unwrap().account.taken_bytes = 108 * GB;
+    let mut moves_despite = |promised| {
+        club.machines.get_mut(&node(0)).unwrap().promised = Some(promised * GB);
+        club.clone().move_if_harmless()
+    };
+    assert!(moves_despite(12) && !moves_despite(19));
+}
+
+#[test]
+fn the_third_copy_needs_no_books_unless_the_third_disk_is_the_smallest() {
+    for (third, expected) in [(240, "1+2"), (100, "1+1")] {
+        let mut signed = SignedClub::of(&[240, 160]);
+        signed.run(2, third, NEW, (&key(99)).into());
+        assert_eq!(signed.club().scheme(), scheme(expected));
+    }
+}
+
+#[test]
+fn a_larger_disk_does_not_stand_against_the_scheme_that_it_allows() {
+    let mut signed = SignedClub::of(&[240, 240, 240, 20]);
+    let foreseen = signed.club().foresee(&[Change::Resize { node: node(3), capacity: 2000 * GB }]);
+    signed.run(3, 2000, NEW, (&key(99)).into());
+    signed.cast(3, signed.club().vote(&signed.0, node(3)));
+    signed.all_vote();
+    assert_eq!([signed.club().scheme(), scheme(&foreseen.scheme)], [scheme("2+2"); 2]);
+}
+
+#[test]
+fn a_leaving_machines_shards_move_only_to_those_that_can_take_them() {
+    let signed = SignedClub::of(&[100; 5]);
+    // Each machine has 40 shards of a gigabyte, so 40 stripes are as wide as the club.
+    for (stripes, full, moved) in [(50, 0, 40), (50, 1, 30), (40, 0, 0)] {
+        let usual = StatusReply { used: 40 * GB, shards: 40, stripes_whole: stripes / 5, ..StatusReply::default() };
+        let reports = Vec::from_iter((0..5).map(|number| StatusReply { full: number < full, ..usual.clone() }));
+        let club = signed.club().with_reports(&signed.0, (0..5).map(node).zip(&reports));
+        assert_eq!(club.foresee(&[Change::Leave(node(4))]).moved_bytes, moved * GB);
+    }
+}
+
+#[test]
+fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
+    for count in [4, 6] {
+        let mut club = SignedClub::of(&vec![100; count]).club();
+        club.machines.get_mut(&node(1)).unwrap().is_new = true;
+        assert!(!club.has_better_scheme(), "{count}");
+    }
+}
+
+#[test]
+fn a_member_without_a_machine_is_promised_no_room() {
+    let words = SignedClub::of(&[100; 2]).club().foresee(&[Change::Retire(node(0))]).to_string();
+    assert!(words.contains("\"0\" gives no space") && words.contains("\"1\" has room"), "{words}");
+}
+
 /// Lets each member take a random part of its share.
 fn fill(club: &mut Club, rng: &mut StdRng) {
     let limits = club.limits(club.decision, Horizon::Sure);

@@ -41,12 +41,16 @@ impl fmt::Display for Consequences {
         let mut members = Vec::from_iter(&self.members);
         members.sort_by_key(|member| !member.is_crowded_out);
         for member in members.iter().take(LISTED) {
+            if member.gives_nothing {
+                write!(f, "\n  {:?} gives no space, so its room runs out and new backups MAY STOP.", member.name)?;
+                continue;
+            }
             write!(f, "\n  {:?} has room for {}.", member.name, member.price())?;
             if member.room_at_first.abs_diff(member.room) > member.room / 10 {
-                write!(f, " At first it is {}.", rough(member.room_at_first))?;
+                write!(f, " At first it is {}, as shares change slowly.", rough(member.room_at_first))?;
             }
             if member.is_crowded_out {
-                write!(f, " That is less than is stored, so new backups MAY STOP.")?;
+                write!(f, " What is stored takes more, so new backups MAY STOP.")?;
             }
         }
         if members.len() > LISTED {
