@@ -126,7 +126,7 @@ fn after_machine(error: &MachineError) -> String {
 
 fn after_obstacle(obstacle: &Obstacle) -> String {
     match obstacle {
-        Obstacle::Stopped => ": start it first".into(),
+        Obstacle::Stopped => ": start it first, with 'potluck join'".into(),
         Obstacle::Alone | Obstacle::CutOff => String::new(),
         Obstacle::OnlyWayIn => ": first let a member open a port, as 'potluck node doctor' there says".into(),
         Obstacle::Needed { up, all, .. } => {

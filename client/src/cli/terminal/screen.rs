@@ -161,7 +161,7 @@ impl Screen {
         let names: Vec<String> = absent.into_iter().take(NAMED).map(|(_, label)| label).chain(more).collect();
         format!(
             ". Absent: {}. If one is gone for good, or was set up anew, the founder ends the wait with 'potluck node \
-             lost {which}'",
+             lost {which}'. In a club of two, either member can",
             names.join(", ")
         )
     }

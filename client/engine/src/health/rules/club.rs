@@ -35,7 +35,7 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     }
     if outlook.lacks_inviter {
         list.add(ProblemKind::Inviter, "no machine of the club can invite")
-            .advise("A member needs the founder's paper with the club's key.")
+            .advise("Use the founder's paper with the club's key, on a machine that gives space.")
             .offer(Remedy::TakeOver);
     }
     if !outlook.outdated.is_empty() {
