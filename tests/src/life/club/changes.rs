@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use potluck_proto::wire::{AdminReply, admin};
 use rand::RngExt;
 
@@ -11,7 +11,7 @@ use super::{ClubLife, MB};
 use crate::life::members::text;
 
 /// Longer than vetting, than the vaults' delay, and than an absence that counts as a loss.
-const MONTH: u32 = 31;
+pub(super) const MONTH: u32 = 31;
 
 impl ClubLife {
     pub(super) fn state_of(&self, machine: usize) -> admin::State {
@@ -172,7 +172,9 @@ impl ClubLife {
             tracing::info!(why);
             ensure!(tries < 8, "no advice lets a member leave: {why}");
             self.report.remedies.insert("room-to-leave".into());
-            self.double_smallest_disk(Some(at)).await?;
+            // A share that is too small for a recode may be limited by the leaving member's own disk.
+            let has_room = self.recode_those_named_in(&why).await?;
+            self.double_smallest_disk(has_room.then_some(at)).await?;
             self.night().await?;
             self.pass_days(MONTH).await;
         }
@@ -181,11 +183,27 @@ impl ClubLife {
         let cluster = &mut self.desk.cluster;
         cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
         let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.core().left());
-        cluster.until("the machine has left", Duration::from_secs(1800), has_left).await?;
+        if let Err(error) = cluster.until("the machine has left", Duration::from_secs(1800), has_left).await {
+            let why = cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
+            bail!("{error}; it says {why:?}");
+        }
         cluster.stop(machine).await;
         self.pass_days(1).await;
         self.check_forecast(forecast).await?;
         self.after_departure().await
+    }
+
+    /// Returns whether all have succeeded.
+    async fn recode_those_named_in(&mut self, advice: &str) -> anyhow::Result<bool> {
+        let mut have_succeeded = true;
+        for at in 0..self.friends.len() {
+            if advice.contains(&format!("{:?} can follow a narrower scheme", self.friends[at].name)) {
+                self.seat(at);
+                self.report.remedies.insert("recode".into());
+                have_succeeded &= self.desk.attempt(&["vault", "recode", "--prune"]).await?.code == 0;
+            }
+        }
+        Ok(have_succeeded)
     }
 
     async fn after_departure(&mut self) -> anyhow::Result<()> {

@@ -7,17 +7,32 @@ use std::time::Duration;
 use anyhow::Context;
 pub(super) use potluck_proto::club::Change;
 use potluck_proto::club::{Club, Consequences, Prospect};
-use potluck_proto::member::{Aged, MemberTable};
+use potluck_proto::member::{Aged, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 
 use super::ClubLife;
+use super::changes::MONTH;
 use crate::life::processes::field;
 
 impl ClubLife {
     fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
         let node = self.desk.cluster.node(self.friends[self.host()].machine).context("no machine runs")?;
         Ok(node.core().membership.view().table.clone())
+    }
+
+    fn aged_for(&self, machine: usize) -> anyhow::Result<Aged> {
+        let node = self.desk.cluster.node(machine).context("the machine does not run")?;
+        let file = potluck_proto::durable::read(&node.core().identity.folder.join("arrivals"))?;
+        let arrivals = file.map(|bytes| Arrivals::decode(&bytes)).transpose()?.unwrap_or_default();
+        Ok(arrivals.aged_at((node.core().clock)()))
+    }
+
+    /// Whether some node does not rely on all the others yet. A forecast is for the time after that.
+    fn is_vetting(&self) -> anyhow::Result<bool> {
+        let table = self.table()?;
+        let all: anyhow::Result<Vec<Aged>> = self.friends.iter().map(|friend| self.aged_for(friend.machine)).collect();
+        Ok(all?.iter().any(|aged| aged.elders(&table).is_some()))
     }
 
     /// The room that the set-up promises.
@@ -74,7 +89,7 @@ impl ClubLife {
         sockets.close();
         let table = self.table()?;
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        let club = Club::of(&table, &Aged::default()).with_reports(&table, reports);
+        let club = Club::of(&table, &self.aged_for(self.friends[self.host()].machine)?).with_reports(&table, reports);
         tracing::info!(?club);
         Ok(club)
     }
@@ -82,6 +97,9 @@ impl ClubLife {
     /// Returns the rooms as they are.
     pub(super) async fn check_forecast(&mut self, forecast: Consequences) -> anyhow::Result<BTreeMap<String, u64>> {
         if self.scheme().await?.to_string() != forecast.scheme {
+            if self.is_vetting()? {
+                self.pass_days(MONTH).await;
+            }
             // The nodes read the books once an hour.
             self.desk.sleep(Duration::from_secs(2 * 3600)).await;
             tokio::time::sleep(Duration::from_secs(120)).await;

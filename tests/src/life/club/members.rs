@@ -131,7 +131,9 @@ impl ClubLife {
                     self.fault("a backup does not go on within a day", format!("{why} {problems}"));
                     break;
                 }
-                self.follow(at, &problems, &["quorum", "room"]).await?;
+                // Retiring a machine outdates the advice on room.
+                let lacks_quorum = problems.as_array().into_iter().flatten().any(|it| it["kind"] == "quorum");
+                self.follow(at, &problems, &[if lacks_quorum { "quorum" } else { "room" }]).await?;
             }
         }
         Ok(stopped)
