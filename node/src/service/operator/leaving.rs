@@ -119,7 +119,8 @@ fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -
         } else if table.has_departed(&vault) {
             format!(". {name} has left its backups behind: 'potluck node vaults end {id}' frees them")
         } else {
-            format!(". {name} can follow a narrower scheme with 'potluck vault recode --prune'")
+            // Otherwise a locked vault's old stripes stay for a month, and take the room of its next backups.
+            format!(". {name} can follow a narrower scheme with 'potluck vault recode', and then 'potluck prune --now'")
         }
     };
     vaults.take(VAULTS_NAMED).map(way).collect()

@@ -200,7 +200,8 @@ impl ClubLife {
             if advice.contains(&format!("{:?} can follow a narrower scheme", self.friends[at].name)) {
                 self.seat(at);
                 self.report.remedies.insert("recode".into());
-                have_succeeded &= self.desk.attempt(&["vault", "recode", "--prune"]).await?.code == 0;
+                have_succeeded &= self.desk.attempt(&["vault", "recode"]).await?.code == 0;
+                self.desk.attempt(&["prune", "--now", "--words", &self.friends[at].sheet]).await?;
             }
         }
         Ok(have_succeeded)

@@ -29,7 +29,7 @@ pub(super) struct Friend {
     pub(super) machine: usize,
     pub(super) capacity: u64,
     computer: Computer,
-    sheet: String,
+    pub(super) sheet: String,
     files: PathBuf,
     /// Bytes of files: those that it has, that it was promised, and that it has uploaded again.
     pub(super) bytes: u64,
