@@ -14,6 +14,10 @@ const WORDS: usize = 24;
 /// This many letters identify a word of the list. Metal backup plates have room for no more.
 const TELLING_LETTERS: usize = 4;
 
+/// Most wrong letters in a word that gets a suggestion, and most words that are suggested.
+const SLIPS: usize = 2;
+const SUGGESTED: usize = 5;
+
 /// The bytes that the words stand for.
 pub type Key = Zeroizing<[u8; 32]>;
 
@@ -32,7 +36,7 @@ pub enum PhraseError {
     #[error("word {0} of the {WORDS} words is missing")]
     Missing(usize),
     /// A word is not in the list.
-    #[error("line {line}: word {position}, \"{word}\", is not in the word list: look for a slip of the pen")]
+    #[error("line {line}: word {position}, \"{word}\", is not in the word list: {}", hint(word))]
     Unknown {
         /// Counted from 1.
         line: usize,
@@ -57,6 +61,20 @@ fn between(lines: Option<(usize, usize)>) -> String {
         None => String::new(),
         Some((first, last)) if first == last => format!(" (line {first})"),
         Some((first, last)) => format!(" (lines {first} to {last})"),
+    }
+}
+
+/// What a person may do about a word that is not in the list, such as: perhaps it is "rabbit".
+#[doc(hidden)]
+#[must_use]
+pub fn hint(typed: &str) -> String {
+    let judged = Language::English.word_list().map(|word| (strsim::osa_distance(typed, word), word));
+    let least = judged.iter().map(|(slips, _)| *slips).fold(SLIPS, usize::min);
+    let nearest =
+        Vec::from_iter(judged.iter().filter(|(slips, _)| *slips == least).map(|(_, word)| format!("{word:?}")));
+    match nearest.len() {
+        1..=SUGGESTED => format!("perhaps it is {}", nearest.join(" or ")),
+        _ => "look for a slip of the pen".into(),
     }
 }
 
@@ -179,12 +197,18 @@ fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     }
     let is_likely = |part: &&[Word<'_>]| part.len() == 1 || 2 * known(part) >= part.len();
     let likely: Vec<Word<'_>> = parts().filter(is_likely).flatten().copied().collect();
+    // A name or a note may stand in one line with the words.
+    let listed = Vec::from_iter(likely.iter().copied().filter(|word| word.known.is_some()));
+    let without_others = (listed.len() == WORDS).then(|| key(&listed));
+    if let Some(Ok(found)) = without_others {
+        return Ok(found);
+    }
     let nearest = runs(&likely).into_iter().min_by_key(|run| WORDS - known(run));
     if let Some(run) = nearest.filter(|run| known(run) > WORDS / 2) {
         return key(run);
     }
-    let lines = || likely.iter().filter(|word| word.known.is_some()).map(|word| word.line);
-    Err(PhraseError::Count { count: known(&likely), lines: lines().min().zip(lines().max()) })
+    let lines = || listed.iter().map(|word| word.line);
+    without_others.unwrap_or(Err(PhraseError::Count { count: listed.len(), lines: lines().min().zip(lines().max()) }))
 }
 
 /// The words of a table, column by column, as a recovery sheet prints them.
@@ -240,6 +264,23 @@ mod tests {
         assert_eq!(read(&(0..6).map(row).collect::<String>()).as_deref(), Ok(&sample(1)));
         let short: Vec<&str> = words.iter().map(|word| word.get(..4).unwrap_or(word)).collect();
         assert_eq!(read(&format!("Key: {} (keep safe)", short.join(" "))).as_deref(), Ok(&sample(1)));
+    }
+
+    #[test]
+    fn a_name_may_stand_beside_the_words() {
+        let mut words = words_of(sample(1));
+        for form in ["X Ann", "Ann X", "X - Ann Miller"] {
+            assert_eq!(read(&form.replace('X', &words.join(" "))).as_deref(), Ok(&sample(1)), "{form}");
+        }
+        words.swap(3, 4);
+        assert_eq!(read(&format!("{} Ann", words.join(" "))), Err(PhraseError::Checksum));
+    }
+
+    #[test]
+    fn a_misspelt_word_gets_a_suggestion() {
+        assert_eq!(hint("elehpant"), "perhaps it is \"elephant\"");
+        assert_eq!(hint("rabit"), "perhaps it is \"habit\" or \"rabbit\"");
+        assert_eq!(hint("potluck"), "look for a slip of the pen");
     }
 
     #[test]

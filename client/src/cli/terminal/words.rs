@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::Context as _;
-use potluck_proto::text::phrase::PhraseError;
+use potluck_proto::text::phrase::{PhraseError, hint};
 use zeroize::Zeroizing;
 
 use super::prompt;
@@ -35,7 +35,10 @@ pub(crate) fn words_or_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<St
         let Some(line) = prompt::ask("")? else { break };
         text = Zeroizing::new(format!("{}{}\n", *text, *line));
         // The rest of a pasted sheet must not answer the next questions.
-        if line.starts_with("# Potluck") || line.eq_ignore_ascii_case("Words:") {
+        if line.starts_with("# Potluck")
+            || line.starts_with("Potluck recovery sheet")
+            || line.eq_ignore_ascii_case("Words:")
+        {
             text = Zeroizing::new(format!("{}{}", *text, *prompt::paste("the rest of the sheet")?));
             break;
         }
@@ -59,7 +62,8 @@ fn corrected(mut text: Zeroizing<String>) -> anyhow::Result<Zeroizing<String>> {
         && let Err(PhraseError::Unknown { line, position, word }) = VaultSecret::from_words(&text)
         && let Some(place) = place_of(&text, line, &word)
     {
-        let question = format!("Word {position}, \"{word}\", is not in the word list. Type it again: ");
+        let question =
+            format!("Word {position}, \"{word}\", is not in the word list: {}. Type it again: ", hint(&word));
         let Some(right) = prompt::ask(&question)?.filter(|answer| !answer.is_empty()) else { break };
         text = Zeroizing::new([&text[..place.start], &right, &text[place.end..]].concat());
     }

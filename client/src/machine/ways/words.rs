@@ -23,6 +23,8 @@ struct Paper {
     /// The whole sheet, if it names a machine.
     sheet: Option<RecoverySheet>,
     address: Option<NodeAddress>,
+    /// The addresses on the page's sheet, which serve if there is no other.
+    printed: Option<NodeAddress>,
 }
 
 fn address(answer: &Answer) -> Result<Option<NodeAddress>, MachineError> {
@@ -38,7 +40,15 @@ fn paper(answer: &Answer) -> Result<Paper, MachineError> {
             return Err(MachineError::Garbled(format!("the words cannot be read: {why}")));
         }
     };
-    Ok(Paper { secret, sheet, address: address(answer)? })
+    Ok(Paper { secret, sheet, address: address(answer)?, printed: printed_addresses(&answer.text) })
+}
+
+/// The addresses in the text of the page's sheet, one on a line between two of its headings (`page/web/setup.js`).
+fn printed_addresses(text: &str) -> Option<NodeAddress> {
+    let (_, rest) = text.split_once("Addresses of the club")?;
+    let lines = rest.lines().take_while(|line| !line.contains("To get the files back"));
+    let bare = lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
+    Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
 }
 
 /// Asks for the words once, and opens their vault with them. The `known` address serves if the user gives none.
@@ -59,7 +69,8 @@ pub(super) async fn open<G: Guide>(
     let words = || Question::Words { needs_address: known.is_none() && !vault.is_set_up() };
     let mut paper = asker.until(words(), paper)?;
     let (session, state) = loop {
-        let environment = Environment { node: paper.address.clone().or(known.clone()), ..host.environment.clone() };
+        let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
+        let environment = Environment { node, ..host.environment.clone() };
         let trouble =
             match Box::pin(find(Host { environment: &environment, ..host }, &vault, &paper, &passphrase)).await {
                 Ok(Some(found)) => break found,
@@ -140,4 +151,27 @@ pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineEr
         Ok::<_, SessionError>(())
     });
     Ok(waiting(host.observer, "a machine to show your backups", joined).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_whole_text_of_the_pages_sheet_is_read() {
+        let script = include_str!("../../page/web/setup.js");
+        let start = script.find("heading(\"Potluck recovery sheet").unwrap();
+        let sheet = &script[start..start + script[start..].find("];").unwrap()];
+        let texts = Vec::from_iter(sheet.split('"').skip(1).step_by(2).filter(|text| text.contains(' ')));
+        let words = [["abandon"; 23].as_slice(), &["art"]].concat();
+        // Browsers copy a list with its numbers and bullets, or without them.
+        for (form, bullet) in [("X\n", ""), ("    N. X\n", "  • ")] {
+            let line = |(number, word): (u32, &&str)| form.replace('N', &number.to_string()).replace('X', word);
+            let list = String::from_iter((1..).zip(&words).map(line));
+            let addresses = format!("{bullet}nas.example.org\n{bullet}203.0.113.7:4702\n{bullet}");
+            let text = [&texts[..2], &[&list, texts[2], &addresses], &texts[3..]].concat().join("\n");
+            let read = paper(&Answer { text, ..Answer::default() }).unwrap();
+            assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
+        }
+    }
 }
