@@ -41,3 +41,5 @@ pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};
 pub use self::unlisted::Unlisted;
 pub use self::upload::{OpenStream, check_quota, report_stall};
+#[doc(hidden)]
+pub use crate::known_paths::PathKind;

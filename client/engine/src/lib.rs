@@ -28,11 +28,13 @@ pub mod computers;
 pub mod copy;
 #[doc(hidden)]
 pub mod dates;
+mod disks;
 mod exit;
 #[doc(hidden)]
 pub mod health;
 #[doc(hidden)]
 pub mod human;
+mod known_paths;
 mod lru;
 #[doc(hidden)]
 pub mod nightly;

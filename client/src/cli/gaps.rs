@@ -33,7 +33,7 @@ pub(super) struct Gaps {
     /// Accept the gaps at or below this path for good. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
-    /// Add the target of this link, or of the links in this folder, to the nightly backup
+    /// Add this mount, the target of this link, or those of the links in this folder, to the nightly backup
     #[arg(long, value_name = "PATH")]
     keep: Vec<PathBuf>,
     /// A program rotates its own backups in this folder of the vault: no daily snapshots of it, and no alarm
@@ -150,6 +150,10 @@ fn remedy(kind: GapKind) -> &'static str {
         GapKind::Link => "'potluck gaps --keep PATH' adds its target to the nightly backup",
         GapKind::Cloud => "choose 'Always keep on this device' in the cloud's program",
         GapKind::Locked | GapKind::Changed => "close its program, and back up again",
+        GapKind::Database => {
+            "back up a dump (pg_dumpall, mariadb-dump) and exclude this folder, or read it from a snapshot of the file \
+             system with --read-from. The manual's page 'Files in use' has a profile for each"
+        }
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::archive::PathKind;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::terminal::exposure::tell_of_search;
@@ -95,6 +96,11 @@ impl Listener for Context<'_> {
             Notice::LinkLeadsOut { link, target } => screen.note(format!(
                 "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {link}"
             )),
+            Notice::MountLeftOut(point) => tell_of_mount(screen, &human::path(point)),
+            Notice::TrashLeftOut { bytes } => {
+                _ = screen.remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)));
+            }
+            Notice::KeepsTrash { profile } => offer_known_paths(screen, &human::path(profile)),
             Notice::SecondVault(name) => screen.warn(format!(
                 "{name} has backups in this cluster already, and gets a second, empty vault with new words now. The \
                  earlier files come back with their own words: 'potluck recover --vault earlier', or step by step with \
@@ -183,4 +189,19 @@ impl Listener for Context<'_> {
             Notice::NotRevoked { vault, why, after } => tell_not_revoked(screen, vault.name(), why.into(), after),
         }
     }
+}
+
+fn tell_of_mount(screen: &Screen, point: &str) {
+    screen.note(format!(
+        "{point} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep \
+         {point}"
+    ));
+}
+
+fn offer_known_paths(screen: &Screen, profile: &str) {
+    let kinds = PathKind::LEFT_OUT_BY_DEFAULT.map(PathKind::name);
+    screen.note(format!(
+        "your backup also keeps the trash, some caches and mounted clouds. To leave those out, write this under \
+         [backup] in {profile}: exclude-kind = {kinds:?}"
+    ));
 }

@@ -46,6 +46,12 @@ pub(crate) enum Notice<'a> {
     Door(&'a Address),
     /// A link leads out of the folders that are kept, and nobody could be asked.
     LinkLeadsOut { link: &'a str, target: &'a str },
+    /// A cloud or a decrypted view is mounted in the folders that are kept.
+    MountLeftOut(&'a Path),
+    /// A new set-up leaves out at least so much trash and caches.
+    TrashLeftOut { bytes: u64 },
+    /// This profile leaves out no known paths.
+    KeepsTrash { profile: &'a Path },
     /// The member of this name has a vault already, and gets another.
     SecondVault(&'a str),
     /// The cluster's key could not be taken off the node in `data`.

@@ -324,6 +324,7 @@ fn choose<G: Guide>(
         folders::refuse_to_end_list(&join.vault)?;
     }
     let folders = folders::with_targets(join.host(), asker, folders)?;
+    folders::tell_of_known_paths(join.host(), &join.vault, &folders)?;
     let awaits_friend = space::when_alone(asker, join, &folders, &mut disks)?;
     let space = match wishes.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),

@@ -9,7 +9,7 @@ use potluck_engine::nightly::{Profile, speed_limit, unattended};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::paths::as_stored;
-use crate::archive::{Pattern, Patterns, Source};
+use crate::archive::{PathKind, Pattern, Patterns, Source};
 use crate::os::{self, names};
 use crate::session::VaultFolder;
 
@@ -34,12 +34,16 @@ fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
-/// Adds the targets of the links at or below a path to the nightly backup, and returns them.
+/// Adds the mount at a path, or the targets of the links at or below it, to the nightly backup. Returns those folders.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = on_disk(path).unwrap_or_else(|| path.into());
-    let targets = BTreeSet::from_iter(Source::files(&folders)?.links_out(&path, usize::MAX).into_iter().map(|it| it.1));
+    let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
+    let targets = match source.omitted_mounts().contains(&path.as_path()) {
+        true => BTreeSet::from([path.clone()]),
+        false => source.links_out(&path, usize::MAX).into_iter().map(|(_, target)| target).collect(),
+    };
     ensure!(!targets.is_empty(), "no link at {} leads out of the folders that are kept", crate::human::path(&path));
     let targets = Vec::from_iter(targets);
     keep_folders(vault, &targets).map(|()| targets)

@@ -1,4 +1,4 @@
-//! How to recognise a SQLite database and its logs. The format is described at sqlite.org/fileformat.html.
+//! How to recognise a database in use: a server's folder, or a SQLite file with its logs (sqlite.org/fileformat.html).
 //!
 //! SQLite lays a log over the database when it opens it. The two are sound only as they were at one moment.
 
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::local::begins;
+use crate::known_paths::DatabaseFolder;
 
 /// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
 pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
@@ -40,4 +41,25 @@ pub(super) fn path_of(database: &Path, log: &str) -> PathBuf {
 
 pub(crate) fn key_of(database: &[u8], log: &str) -> Bytes {
     [database, log.as_bytes()].concat().into()
+}
+
+/// The folder of a database server, as a walk has entered it.
+#[derive(Debug)]
+pub(super) struct ServerFolder {
+    pub(super) path: PathBuf,
+    /// It exists while the server runs.
+    sign: PathBuf,
+    was_running: bool,
+}
+
+impl ServerFolder {
+    pub(super) fn at(path: &Path, database: &DatabaseFolder) -> Self {
+        let sign = path.join(database.while_running);
+        Self { path: path.into(), was_running: sign.exists(), sign }
+    }
+
+    /// Whether the server ran then, or has been started since.
+    pub(super) fn has_run(&self) -> bool {
+        self.was_running || self.sign.exists()
+    }
 }

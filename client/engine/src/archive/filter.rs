@@ -4,8 +4,10 @@ use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-use super::local::begins;
+use super::local::{begins, is_mount_point};
 use super::patterns::Patterns;
+use crate::disks::{DiskKind, MountedDisks};
+use crate::known_paths::{PathKind, SNAPPER};
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, NameBytes, mount_table};
 
@@ -46,6 +48,9 @@ pub(super) struct Filter {
     /// The named paths that lie inside other named paths.
     pub(super) nested: HashSet<PathBuf>,
     pub(super) images: Vec<Image>,
+    /// The kinds of known paths that are left out.
+    pub(super) kinds: Vec<PathKind>,
+    pub(super) disks: MountedDisks,
 }
 
 /// A snapshot that a file system has made of a folder. The backup reads it in the folder's place.
@@ -58,6 +63,22 @@ pub(super) struct Image {
 }
 
 impl Filter {
+    /// The kind for which a path is left out, unless it is named.
+    pub(super) fn excluded_kind(&self, path: &Path, key: &[u8]) -> Option<PathKind> {
+        if self.kinds.is_empty() {
+            return None;
+        }
+        let is_folder = key.ends_with(b"/");
+        let kind = if is_folder && self.disks.kind_at(path).is_some_and(DiskKind::needs_choosing) {
+            PathKind::Mount
+        } else if is_folder && path.ends_with(SNAPPER) && is_mount_point(path) {
+            PathKind::Snapshots
+        } else {
+            PathKind::of(key)?
+        };
+        self.kinds.contains(&kind).then_some(kind)
+    }
+
     /// The place of a path in an image, and the file system that it stands for.
     pub(super) fn in_image(&self, path: &Path) -> Option<(PathBuf, u64)> {
         self.images.iter().find_map(|Image { folder, device, place }| {

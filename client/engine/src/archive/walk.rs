@@ -4,18 +4,23 @@ use std::ffi::OsString;
 use std::io::{self};
 use std::path::{Path, PathBuf};
 
-use super::databases::path_of;
+use super::databases::{ServerFolder, path_of};
 use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
 use crate::copy::{BLOCKS, is_copy};
+use crate::disks::{DiskKind, MountedDisks};
+use crate::known_paths::{DATABASES, PathKind};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
+
+/// Most folders that a walk notes as left out for their kind. Mounts are always noted.
+const OMITTED_LIMIT: usize = 10_000;
 
 #[derive(Debug, Clone)]
 pub struct Found {
@@ -54,13 +59,15 @@ impl Found {
 }
 
 /// A path still to be visited.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Next {
     path: PathBuf,
     key: Vec<u8>,
     origin: Option<Origin>,
     /// Whether to visit its contents. False for the ancestors of a named path.
     inside: bool,
+    /// It is left out for its kind, and is visited only on the way to a named path.
+    is_passage: bool,
 }
 
 /// Decides what a walk visits and how it forms keys.
@@ -93,6 +100,10 @@ pub struct Walk<'a> {
     pub(super) snapshots: Vec<PathBuf>,
     /// The excluded names that a copy has not met yet.
     pub(super) unmatched: Vec<&'a OsString>,
+    /// The folders that were left out for their kind.
+    pub(super) omitted: Vec<(PathKind, PathBuf)>,
+    /// The folders of database servers, unless they are read from a snapshot.
+    pub(super) servers: Vec<ServerFolder>,
 }
 
 /// The snapshot key of an absolute path.
@@ -117,11 +128,11 @@ impl<'a> Walk<'a> {
             let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
             let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
             above.reverse();
-            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, origin: None, inside: false };
+            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, ..Next::default() };
             stack.extend(above.into_iter().map(outside));
             let key = key_of(root, metadata.is_some_and(|metadata| metadata.is_dir()));
             last.clone_from(&key);
-            stack.push(Next { path: root.clone(), key, origin: None, inside: true });
+            stack.push(Next { path: root.clone(), key, inside: true, ..Next::default() });
         }
         stack.reverse();
         Self::new(Rules::Backup(filter), stack)
@@ -129,13 +140,22 @@ impl<'a> Walk<'a> {
 
     /// Walks `start`, skipping the files and folders whose names are in `exclude`.
     pub fn for_copy(start: &Path, exclude: &'a [OsString]) -> Self {
-        let start = Next { path: start.into(), key: Vec::new(), origin: None, inside: true };
+        let start = Next { path: start.into(), inside: true, ..Next::default() };
         Self { unmatched: exclude.iter().collect(), ..Self::new(Rules::Copy(exclude), vec![start]) }
     }
 
     fn new(rules: Rules<'a>, stack: Vec<Next>) -> Self {
-        let (stores, snapshots, unmatched) = (Vec::new(), Vec::new(), Vec::new());
-        Self { rules, stack, only_folders: false, vanished: Vanished::default(), stores, snapshots, unmatched }
+        Self {
+            rules,
+            stack,
+            only_folders: false,
+            vanished: Vanished::default(),
+            stores: Vec::new(),
+            snapshots: Vec::new(),
+            unmatched: Vec::new(),
+            omitted: Vec::new(),
+            servers: Vec::new(),
+        }
     }
 
     /// Whether the user has named a path that the walk finds in a folder.
@@ -143,11 +163,38 @@ impl<'a> Walk<'a> {
         matches!(self.rules, Rules::Backup(filter) if filter.nested.contains(path))
     }
 
+    /// Whether a path is left out for its kind. The way to a named path inside it stays open.
+    fn omits(&mut self, next: &mut Next) -> bool {
+        let Rules::Backup(filter) = self.rules else { return false };
+        let kind = next.origin.and_then(|_| filter.excluded_kind(&next.path, &next.key));
+        next.is_passage = (next.is_passage || kind.is_some()) && !filter.nested.contains(&next.path);
+        if !next.is_passage || filter.nested.iter().any(|named| named.starts_with(&next.path)) {
+            return false;
+        }
+        let is_noted = |kind: &PathKind| *kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT;
+        self.omitted.extend(kind.filter(is_noted).map(|kind| (kind, next.path.clone())));
+        true
+    }
+
+    /// Whether a cloud or a decrypted view has been mounted here since the backup began.
+    fn omits_late_mount(&mut self, folder: &Next) -> bool {
+        let Rules::Backup(filter) = self.rules else { return false };
+        let is_omitted = filter.kinds.contains(&PathKind::Mount)
+            && !filter.nested.iter().any(|named| named.starts_with(&folder.path))
+            && MountedDisks::now().kind_at(&folder.path).is_some_and(DiskKind::needs_choosing);
+        self.omitted.extend(is_omitted.then(|| (PathKind::Mount, folder.path.clone())));
+        is_omitted
+    }
+
     /// Whether to descend into a folder. A mounted vault is not backed up into itself.
-    fn enters(&self, folder: &Next, device: u64) -> bool {
+    fn enters(&mut self, folder: &Next, device: u64) -> bool {
         let Rules::Backup(filter) = self.rules else { return true };
         let crosses = folder.origin.is_some_and(|origin| origin.device != device);
-        folder.inside && !(crosses && (filter.excludes.other_file_systems || self.is_unwanted_mount(folder)))
+        folder.inside
+            && !(crosses
+                && (filter.excludes.other_file_systems
+                    || self.is_unwanted_mount(folder)
+                    || self.omits_late_mount(folder)))
     }
 
     /// Whether an excluded file system is mounted here. It may be dead, or another user's and closed even to root.
@@ -159,6 +206,13 @@ impl<'a> Walk<'a> {
     /// Also returns the number of the path's own file system.
     fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<(Stat, u64)> {
         let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
+        if let Rules::Backup(filter) = self.rules
+            && next.key.ends_with(b"/")
+            && !filter.excludes.other_file_systems
+            && filter.disks.kind_at(&next.path).is_some()
+        {
+            filter.disks.check_answers(&next.path)?;
+        }
         let metadata = if is_copy && next.origin.is_none() { stat(place) } else { lstat(place) }?;
         let device = in_image.map_or(metadata.dev(), |(_, device)| *device);
         if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
@@ -179,6 +233,11 @@ impl<'a> Walk<'a> {
         });
         let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
         self.exclude_by_name(folder, &mut names);
+        for database in DATABASES.iter().filter(|_| place == folder.path) {
+            if names.iter().any(|(name, _)| name == database.always) {
+                self.servers.push(ServerFolder::at(place, database));
+            }
+        }
         let origin = Some(Origin::inside(folder.origin, device));
         let next = names.into_iter().filter_map(|(name, is_dir)| {
             let mut key = join(&folder.key, name.as_bytes());
@@ -188,7 +247,7 @@ impl<'a> Walk<'a> {
                     return None;
                 }
             }
-            Some(Next { path: folder.path.join(&name), key, origin, inside: true })
+            Some(Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage })
         });
         let mut next: Vec<Next> = next.collect();
         // The smallest key ends up on top of the stack.
@@ -240,7 +299,10 @@ impl Iterator for Walk<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let next = self.stack.pop()?;
+            let mut next = self.stack.pop()?;
+            if self.omits(&mut next) {
+                continue;
+            }
             let in_image = match self.rules {
                 Rules::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
                 Rules::Backup(filter) => filter.in_image(&next.path),
@@ -262,7 +324,7 @@ impl Iterator for Walk<'_> {
                     continue;
                 }
             }
-            let Next { path, key, origin, inside } = next;
+            let Next { path, key, origin, inside, .. } = next;
             let mounted = metadata.is_dir()
                 && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device)
                 && !is_subvolume(&path);

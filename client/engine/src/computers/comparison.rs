@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
+use crate::known_paths::comes_and_goes;
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
@@ -101,7 +102,8 @@ impl StandIns {
 }
 
 /// The files that the last backup has lost in those of these folders whose loss is large. A file that has moved is not
-/// lost, and neither is one that is rewritten all the time. `stand_ins` are those of the middle backup.
+/// lost, and neither is one that is rewritten all the time. Known folders, such as the trash, do not count at all.
+/// `stand_ins` are those of the middle backup.
 pub(super) async fn large_loss(
     session: &Session,
     (before, older, newer): Row<'_>,
@@ -117,12 +119,16 @@ pub(super) async fn large_loss(
     let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
     while let Some(difference) = differences.next().await?.filter(|_| lost.len() < FILES) {
         let Difference { key, left, right } = &difference;
+        let folder = folders.iter().position(|folder| key.starts_with(folder));
+        if comes_and_goes(key, folder.map_or(&[], |at| &folders[at])) {
+            continue;
+        }
         let is_new =
             |new: &&Entry| new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.same_content(old, new));
         if let Some(new) = right.as_ref().filter(is_new).filter(|_| arrived.len() < FILES) {
             *arrived.entry(content(new)).or_default() += 1;
         }
-        let (Some(old), Some(folder)) = (left, folders.iter().position(|folder| key.starts_with(folder))) else {
+        let (Some(old), Some(folder)) = (left, folder) else {
             continue;
         };
         let is_restless = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
@@ -152,11 +158,11 @@ pub(super) async fn large_loss(
     let mut files = 0;
     for (folder, loss) in folders.into_iter().zip(losses).filter(|(_, loss)| loss.files > 0) {
         // Counting on would not change the answer.
-        let (mut scan, mut had) = (older.scan(folder), 0);
+        let (mut scan, mut had) = (older.scan(folder.clone()), 0);
         while had <= 4 * loss.files
-            && let Some((_, entry)) = scan.next().await?
+            && let Some((key, entry)) = scan.next().await?
         {
-            had += u64::from(entry.kind != Kind::Dir);
+            had += u64::from(entry.kind != Kind::Dir && !comes_and_goes(&key, &folder));
         }
         files += if loss.is_large(had) { loss.files } else { 0 };
     }

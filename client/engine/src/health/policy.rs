@@ -121,6 +121,7 @@ table! {
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;
     Unpruned    "unpruned"    None     96    365       Normal   false  Unpruned  None;
     Catalog     "catalog"     None     6     30        Normal   false  Upkeep    None;
+    Mount       "mount"       None     0     365       Normal   false  LeftOut   None;
     Behind      "behind"      None     96    30        Normal   false  Club      None;
     Spaceless   "spaceless"   None     96    30        Normal   false  Club      None;
     Unrepaired  "unrepaired"  None     96    90        Normal   false  Club      None;

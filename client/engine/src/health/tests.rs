@@ -121,6 +121,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),
         Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
         Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
+        Kind::Mount => local.omitted_mounts.push("/secret".into()),
         Kind::Behind => facts.faults.push(StateFault::Behind),
         Kind::Spaceless => facts.outlook.gives_nothing = true,
         Kind::Unrepaired => {

@@ -15,6 +15,8 @@ impl GapKind {
             Self::Changed => ("changed", "file", "that kept changing"),
             Self::Attributes => ("attributes", "file", "without some extended attributes"),
             Self::Unrecovered => ("unrecovered", "file", "not back from the lost computer"),
+            Self::Database => ("database", "database", "whose server was running"),
+            Self::Mount => ("mount", "mount", "of a cloud or an encrypted folder"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -39,6 +41,8 @@ impl Gap {
     pub fn text(&self) -> String {
         let instead = match (self.kind, self.stand_ins) {
             (GapKind::Link | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => String::new(),
+            (GapKind::Database, _) => "; stored as read, and probably broken".into(),
+            (GapKind::Mount, _) => "; not entered".into(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),
             (_, 0) => "; no earlier version stands in".into(),

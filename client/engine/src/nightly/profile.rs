@@ -19,6 +19,7 @@ use toml::{Table, Value};
 pub use self::section::Section;
 use super::{StepId, StepKind};
 use crate::human;
+use crate::known_paths::PathKind;
 use crate::session::home::expanded;
 use crate::session::{Speed, VaultFolder};
 
@@ -83,7 +84,13 @@ impl Profile {
     /// A vault's nightly profile. If the file is missing, the profile has no folders yet.
     pub fn nightly(vault: &VaultFolder) -> Result<Self, ProfileError> {
         let path = vault.nightly_profile();
-        if path.exists() { Self::load(&path) } else { Self::new(vault, Table::new()) }
+        if path.exists() {
+            return Self::load(&path);
+        }
+        // Only a new set-up gets these. A profile that a recovery carries on keeps all that it has kept.
+        let mut profile = Self::new(vault, Table::new())?;
+        profile.set_list("exclude-kind", PathKind::LEFT_OUT_BY_DEFAULT.map(|kind| kind.name().into()).into())?;
+        Ok(profile)
     }
 
     /// Reads the `text` of the file at `path`. A mistake in a section shows only when that section is read.

@@ -1,4 +1,4 @@
-//! Reads Linux's mount table. Nothing here touches a mount, because it may be dead.
+//! Reads Linux's mount table. Only `ask_server` touches a mount, which may be dead.
 
 use std::path::{Path, PathBuf};
 
@@ -12,6 +12,11 @@ pub struct Mount {
     /// An automounter waits here.
     pub is_automount: bool,
     pub read_only: bool,
+    /// Such as `ext4` or `fuse.rclone`.
+    pub(crate) file_system: String,
+    pub(crate) source: String,
+    /// It shows the top of its file system, and no folder inside.
+    pub(crate) is_whole: bool,
 }
 
 /// All mounts, the oldest first.
@@ -31,9 +36,17 @@ pub fn at(path: &Path) -> Option<Mount> {
     all().into_iter().rfind(|mount| mount.path == path)
 }
 
-fn parse(line: &[u8]) -> Option<Mount> {
+/// Returns once a mount's server has answered, if only with an error. That may be never.
+pub(crate) fn ask_server(point: &Path) {
+    let _ = point.read_dir().map(|mut names| names.next());
+    // A listing may come from the kernel's cache.
+    #[cfg(unix)]
+    let _ = rustix::fs::statvfs(point);
+}
+
+pub(crate) fn parse(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-    let [id, _, device, _, path, .., kind, source, options] = fields[..] else { return None };
+    let [id, _, device, root, path, .., kind, source, options] = fields[..] else { return None };
     Some(Mount {
         identity: [id, device].join(&b' '),
         path: unescaped(path)?,
@@ -41,6 +54,9 @@ fn parse(line: &[u8]) -> Option<Mount> {
         is_vault: kind.starts_with(b"fuse") && source == b"potluck",
         is_automount: kind == b"autofs",
         read_only: options.starts_with(b"ro"),
+        file_system: String::from_utf8_lossy(kind).into(),
+        source: String::from_utf8_lossy(source).into(),
+        is_whole: root == b"/",
     })
 }
 
@@ -63,11 +79,10 @@ mod tests {
     #[test]
     fn a_line_of_the_table_is_read() {
         let line = br"41 29 0:52 / /mnt/my\040a\134b ro,nosuid shared:7 - fuse.potluck potluck ro,user_id=0";
-        let path = r"/mnt/my a\b".into();
-        assert_eq!(
-            parse(line),
-            Some(Mount { identity: b"41 0:52".into(), path, is_vault: true, is_automount: false, read_only: true })
-        );
+        let mount = parse(line).unwrap();
+        assert_eq!(mount.identity, b"41 0:52");
+        assert_eq!(mount.path, Path::new(r"/mnt/my a\b"));
+        assert!(mount.is_vault && !mount.is_automount && mount.read_only);
         let other = parse(b"42 29 0:53 / /mnt rw - tmpfs potluck rw").unwrap();
         assert!(!other.is_vault && !other.read_only && parse(b"").is_none());
     }

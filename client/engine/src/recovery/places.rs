@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::known_paths::{SETTINGS, SHELVES};
 use crate::os::names;
 use crate::vault::path;
 
@@ -25,23 +26,6 @@ pub struct Places {
     /// All settings go aside, as they could start a thief's programs.
     pub is_doubted: bool,
 }
-
-/// The folders below a home in which each program has one of its own. Those with a dot in the home count too.
-const SHELVES: [&str; 10] = [
-    ".config",
-    ".local",
-    ".local/share",
-    ".var",
-    ".var/app",
-    "AppData/Roaming",
-    "AppData/Roaming/Microsoft",
-    "Library",
-    "Library/Application Support",
-    "Library/Containers",
-];
-
-/// What starts programs, apart from the names with a dot.
-const SETTINGS: [&str; 3] = ["AppData", "Library", "bin"];
 
 fn folders_in_use(home: &Path) -> Vec<String> {
     let mut all = Vec::new();
@@ -181,13 +165,14 @@ mod tests {
     #[test]
     fn the_settings_of_a_program_in_use_and_those_of_a_thief_go_aside() {
         let home = tempfile::tempdir().unwrap();
-        for folder in [".config/browser/profile", ".config/empty", "Photos/2026"] {
+        for folder in [".config/browser/profile", ".config/empty", "Photos/2026", "snap/browser/common"] {
             std::fs::create_dir_all(home.path().join(folder)).unwrap();
         }
         let keys = [".config/browser/a", ".config/empty/a", ".bashrc", "Photos/.a"].map(|it| format!("people/a/{it}"));
         for (is_doubted, diverted) in [(false, [true, false, false, false]), (true, [true, true, true, false])] {
             let places = Places::new(("/people/a", "pc", NOON), (home.path(), is_doubted), [].iter(), |_| true);
             assert_eq!(keys.each_ref().map(|key| places.diverts(key.as_bytes())), diverted);
+            assert!(places.diverts(b"people/a/snap/browser/common/a"));
         }
     }
 

@@ -46,15 +46,21 @@ pub enum GapKind {
     Attributes,
     /// A recovery has not brought it back, so only the lost computer's backup has it.
     Unrecovered = 9,
+    /// The folder of a database server was read while the server ran, so its files may not fit together.
+    Database,
+    /// A cloud or a decrypted view is mounted here, and the member has not chosen it. Such a gap is always accepted.
+    Mount,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
 }
 
 /// By their codes.
-const KINDS: [GapKind; 10] = {
-    use GapKind::{Attributes, Changed, Cloud, Disk, Link, Locked, Room, Unknown, Unreadable, Unrecovered};
-    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered]
+const KINDS: [GapKind; 12] = {
+    use GapKind::{
+        Attributes, Changed, Cloud, Database, Disk, Link, Locked, Mount, Room, Unknown, Unreadable, Unrecovered,
+    };
+    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered, Database, Mount]
 };
 
 /// One path with a gap, or several of one kind in a folder.

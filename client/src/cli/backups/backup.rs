@@ -17,7 +17,7 @@ use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
 use super::typed;
-use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, Pattern, Reporter, Source};
+use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, PathKind, Pattern, Reporter, Source};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::files::input::Piped;
@@ -116,6 +116,10 @@ struct Excludes {
     /// Exclude the contents of folders marked by a CACHEDIR.TAG file
     #[arg(long)]
     exclude_caches: bool,
+    /// Exclude known paths: trash, caches, snapshots, locks, rebuildable, or mounts (of clouds and encrypted folders);
+    /// may be repeated
+    #[arg(long, value_name = "KIND")]
+    exclude_kind: Vec<PathKind>,
     /// Exclude the contents of folders that contain a file with this name; may be repeated
     #[arg(long, value_name = "NAME")]
     exclude_if_present: Vec<OsString>,
@@ -149,7 +153,7 @@ impl Excludes {
             xattrs: self.exclude_xattr,
             other_file_systems: self.one_file_system,
         };
-        Ok(source.excluding(patterns, excludes)?)
+        Ok(source.without_kinds(&self.exclude_kind).excluding(patterns, excludes)?)
     }
 }
 
@@ -170,6 +174,7 @@ impl Backup {
                 exclude_file: section.all("exclude-file", Section::path)?,
                 exclude_path: section.all("exclude-path", Section::path)?,
                 exclude_caches: section.switch("exclude-caches")?,
+                exclude_kind: section.all("exclude-kind", str::parse)?,
                 exclude_if_present: section.all("exclude-if-present", str::parse)?,
                 exclude_larger_than: section.one("exclude-larger-than", str::parse)?,
                 exclude_xattr: section.all("exclude-xattr", str::parse)?,

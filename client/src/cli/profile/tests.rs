@@ -16,7 +16,8 @@ fn read(text: &str) -> Result<Vec<Step>, String> {
 /// Each flag is tried with every sample, and together with each other flag. Both readers must agree.
 #[test]
 fn the_keys_of_a_section_are_the_flags_of_its_command() {
-    let samples = ["true", "7", "0", "300", "''", "'2MB'", "'3d'", "'5%'", "2020-03-04", "'/a=/b'", "'tags,host'"];
+    let samples =
+        ["true", "7", "0", "300", "''", "'2MB'", "'3d'", "'5%'", "2020-03-04", "'/a=/b'", "'tags,host'", "'trash'"];
     for name in ["backup", "forget", "prune", "check"] {
         let command = Arguments::command().find_subcommand(name).unwrap().clone();
         let flags = BTreeSet::from_iter(command.get_arguments().map(|flag| flag.get_long().unwrap_or("paths")));

@@ -1,12 +1,13 @@
 //! Which folders are kept, and under which name the others know the member.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use potluck_engine::nightly::Profile;
 use potluck_proto::text::bare;
 
 use super::guide::{Answer, Asker, Guide, Question, refuse};
-use crate::archive::Source;
+use crate::archive::{PathKind, Source};
 use crate::human;
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice};
@@ -16,6 +17,10 @@ use crate::session::home::expanded;
 /// How deep `join` looks for links, and how many it offers.
 const LINK_LEVELS: usize = 2;
 const LINKS_OFFERED: usize = 10;
+
+/// How long `join` measures trash and caches, and from how many bytes on it mentions them.
+const MEASURING: Duration = Duration::from_secs(3);
+const WORTH_A_WORD: u64 = 1_000_000;
 
 pub(super) struct Belongings {
     /// The person's name, if that was asked for.
@@ -86,6 +91,28 @@ pub(super) fn with_targets<G: Guide>(
         }
     }
     Ok(folders)
+}
+
+/// Says what the backup leaves out of these folders by itself. An older profile keeps all, and gets an offer.
+pub(super) fn tell_of_known_paths(
+    host: Host<'_>,
+    vault: &VaultFolder,
+    folders: &[PathBuf],
+) -> Result<(), MachineError> {
+    // The backup itself says why a folder cannot be read.
+    let Some(source) = Source::files(folders).ok().filter(|_| !folders.is_empty()) else { return Ok(()) };
+    let profile = Profile::nightly(vault)?;
+    let kinds: Vec<PathKind> = profile.backup()?.all("exclude-kind", str::parse)?;
+    let source = source.without_kinds(&kinds);
+    source.omitted_mounts().into_iter().for_each(|point| host.listener.tell(Notice::MountLeftOut(point)));
+    if !profile.path.exists() {
+        if let bytes @ WORTH_A_WORD.. = source.saved_within(MEASURING) {
+            host.listener.tell(Notice::TrashLeftOut { bytes });
+        }
+    } else if kinds.is_empty() {
+        host.listener.tell(Notice::KeepsTrash { profile: &profile.path });
+    }
+    Ok(())
 }
 
 /// A folder on a further disk for the node.

@@ -23,10 +23,11 @@ use crate::{human, os};
 
 /// The profile's keys above its sections and under `[backup]` that can do no harm.
 const SPEEDS: [&str; 2] = ["limit-upload", "limit-download"];
-const FILTERS: [&str; 10] = [
+const FILTERS: [&str; 11] = [
     "exclude",
     "exclude-path",
     "exclude-caches",
+    "exclude-kind",
     "exclude-if-present",
     "exclude-larger-than",
     "exclude-xattr",

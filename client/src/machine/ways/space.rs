@@ -9,7 +9,7 @@ use potluck_proto::human::ByteSize;
 
 use super::guide::{Answer, Asker, Guide, Outlook, Question, refuse};
 use super::{Answers, Club, folders};
-use crate::archive::{Excludes, Pattern, Source};
+use crate::archive::{Excludes, PathKind, Pattern, Source};
 use crate::machine::error::MachineError;
 use crate::machine::host::Notice;
 use crate::machine::join::Join;
@@ -34,7 +34,9 @@ fn need(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
         crate::os::caches().iter().chain(skipped).filter_map(|path| path.to_str()).map(Pattern::path).collect();
     let excludes = Excludes { caches: true, ..Excludes::default() };
     // The backup itself says why a folder cannot be read.
-    let source = Source::files(folders).ok().and_then(|source| source.excluding(caches, excludes).ok());
+    let source = Source::files(folders)
+        .ok()
+        .and_then(|source| source.without_kinds(&PathKind::LEFT_OUT_BY_DEFAULT).excluding(caches, excludes).ok());
     source.map_or((0, folders.is_empty()), |source| source.size_within(MEASURING))
 }
 

@@ -13,6 +13,7 @@ const KINDS = new Map([
   ["locked", "is locked by a program. Close that program"],
   ["changed", "kept changing while it was read. Close its program"],
   ["attributes", "is stored without some extended attributes"],
+  ["database", "belongs to a running database, and is probably stored broken. Back up a dump of it, and untick this folder"],
   ["unrecovered", "has not come back from the lost computer. Each backup tries again"],
 ]);
 

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::Source;
-use crate::archive::local::is_mount_point;
+use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
+use crate::disks::DiskKind;
 use crate::os::{NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
@@ -104,10 +105,21 @@ impl<'r> ParentScan<'r> {
         if !found.metadata.is_dir() && self.hides_disk(&found.key).await? {
             return Ok(true);
         }
-        if !found.mounted && old.is_some_and(|old| self.had_disk(&found.key, old)) && !is_mount_point(&found.path) {
+        if old.is_some_and(|old| self.had_disk(&found.key, old)) && self.shows_no_disk(found) {
             self.await_disk(found.path.clone());
         }
         Ok(self.missing.has(&found.key))
+    }
+
+    /// A container gets an empty mount in place of a share that is locked, or that was not mounted at its start.
+    fn shows_no_disk(&self, found: &Found) -> bool {
+        if !found.mounted {
+            return !is_mount_point(&found.path);
+        }
+        let filter = &self.source.filter;
+        !filter.excludes.other_file_systems
+            && filter.disks.kind_at(&found.path).is_some_and(|kind| kind != DiskKind::Memory)
+            && is_empty_folder(&found.path)
     }
 
     /// Whether a file or link has taken the name of a folder in which an absent disk was mounted.

@@ -344,6 +344,7 @@ impl<'a> Pass<'a> {
             self.report_walk(&walk);
         }
         self.drain(writer, work, 0).await?;
+        self.add_gaps_of(&walk);
         self.stand_in(writer, work, reader).await
     }
 

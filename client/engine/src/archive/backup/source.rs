@@ -16,6 +16,8 @@ use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
+use crate::disks::MountedDisks;
+use crate::known_paths::PathKind;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
 use crate::session::SessionError;
@@ -42,10 +44,11 @@ pub struct Source<'a> {
 impl<'a> Source<'a> {
     /// Local files and folders. Fails if none of them can be read.
     pub fn files(paths: &[PathBuf]) -> Result<Self, StoreError> {
-        let Named { roots, nested, missing } = roots(paths)?;
+        let disks = MountedDisks::now();
+        let Named { roots, nested, missing } = roots(paths, &disks)?;
         let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
         let paths = summary(all.map(PathBuf::as_path).collect());
-        Ok(Self { roots, missing, paths, filter: Filter { nested, ..Filter::default() }, ..Self::default() })
+        Ok(Self { roots, missing, paths, filter: Filter { nested, disks, ..Filter::default() }, ..Self::default() })
     }
 
     /// A stream, stored as the file `name`. Fails if that is not a valid path.
@@ -64,6 +67,37 @@ impl<'a> Source<'a> {
             self.filter.patterns.drop_unlikely();
         }
         Ok(self)
+    }
+
+    /// Leaves out the known paths of these kinds, unless they are named.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_kinds(mut self, kinds: &[PathKind]) -> Self {
+        self.filter.kinds = kinds.into();
+        self
+    }
+
+    /// The clouds and decrypted views that are mounted inside the folders, and are left out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn omitted_mounts(&self) -> Vec<&Path> {
+        let Filter { kinds, disks, nested, .. } = &self.filter;
+        let is_inside = |point: &&Path| self.roots.iter().any(|root| point.starts_with(root) && point != root);
+        let is_unnamed = |point: &&Path| !nested.iter().any(|named| named.starts_with(point));
+        disks.to_choose().filter(|_| kinds.contains(&PathKind::Mount)).filter(is_inside).filter(is_unnamed).collect()
+    }
+
+    /// The bytes of the trash and the caches that are left out, as far as they are found within about this time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn saved_within(&self, time: std::time::Duration) -> u64 {
+        let begun = std::time::Instant::now();
+        let mut walk = self.walk();
+        walk.only_folders = true;
+        walk.by_ref().take_while(|_| begun.elapsed() < time / 2).for_each(drop);
+        let saved = walk.omitted.into_iter().filter(|(kind, _)| matches!(kind, PathKind::Trash | PathKind::Cache));
+        let folders = Vec::from_iter(saved.map(|(_, path)| path));
+        Self::files(&folders).map_or(0, |source| source.size_within(time / 2).0)
     }
 
     /// Says that the disks at or below these places are gone for good. The new snapshot does not keep their files.
@@ -137,10 +171,10 @@ struct Named {
 }
 
 /// Sorts the named paths out. A named link also brings in its target. Fails if none can be read.
-fn roots(paths: &[PathBuf]) -> Result<Named, StoreError> {
+fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
     let (mut keyed, mut missing) = (Vec::new(), Vec::new());
     for path in paths {
-        if let Err(error) = add_root(path, &mut keyed) {
+        if let Err(error) = add_root(path, disks, &mut keyed) {
             missing.push(error);
         }
     }
@@ -170,7 +204,7 @@ fn roots(paths: &[PathBuf]) -> Result<Named, StoreError> {
     Ok(Named { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
 }
 
-fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
+fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
     let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
         Ok(metadata) => {
             keyed.push((key_of(&path, metadata.is_dir()), path));
@@ -181,6 +215,7 @@ fn add_root(path: &Path, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unre
     // Resolve `..`, which no key may contain.
     let parent = |path: &Path| path.parent().map(canonical).transpose();
     let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
+    disks.check_answers(&absolute).map_err(|error| Unreadable { path: absolute.components().collect(), error })?;
     let absolute = match (parent(&absolute), absolute.file_name()) {
         (Ok(Some(parent)), Some(name)) => parent.join(name),
         _ => canonical(&absolute).map_err(|error| Unreadable { path: absolute.clone(), error })?,
@@ -232,6 +267,11 @@ fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    fn roots(paths: &[PathBuf]) -> Result<Named, StoreError> {
+        super::roots(paths, &MountedDisks::default())
+    }
 
     #[test]
     fn a_long_list_of_paths_is_told_by_its_folders() {

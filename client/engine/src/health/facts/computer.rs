@@ -47,8 +47,11 @@ impl Computer {
             if is_replaced || paths.iter().all(|path| is_covered(path)) {
                 continue;
             }
-            // That count leaves the accepted gaps out.
-            if kept.snapshot.left_out > 0 || !choices.accepted.is_empty() {
+            // That count leaves the accepted gaps out, and a nightly backup accepts mounts by itself.
+            if kept.snapshot.left_out > 0
+                || !choices.accepted.is_empty()
+                || folder.owners_or_own().nightly_profile().exists()
+            {
                 let recorded = session.gaps(state, &kept.snapshot).await;
                 gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
             }

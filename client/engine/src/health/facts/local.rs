@@ -8,6 +8,7 @@ use potluck_proto::id::DeviceId;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
 use crate::session::{Choices, Copies, Lineage, RecoveryStanding, VaultFolder};
+use crate::vault::gaps::{Gap, GapKind};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
 #[derive(Default)]
@@ -32,6 +33,8 @@ pub struct LocalFacts {
     pub(crate) lineage: Lineage,
     pub(crate) words_checked_ms: Option<u64>,
     pub(crate) copies: Copies,
+    /// The mounts that the last run has not entered, unless the member has accepted that.
+    pub(crate) omitted_mounts: Vec<String>,
     /// This program's version, and what each member says that it runs.
     pub(crate) version: String,
     pub(crate) members_versions: Vec<String>,
@@ -45,7 +48,11 @@ impl LocalFacts {
         // A slip in the settings does not stop the agent.
         let has_agent = settings.as_ref().map_or(true, |it| it.as_ref().is_some_and(|it| it.enabled));
         let mut journal = Journal::read(vault);
-        journal.gaps = Choices::of(vault).apply(&journal.gaps);
+        let choices = Choices::of(vault);
+        journal.gaps = choices.apply(&journal.gaps);
+        let mounts = journal.gaps.all().iter().filter(|gap| has_agent && gap.kind == GapKind::Mount);
+        let judged = mounts.map(|gap| choices.judge(Gap { accepted: false, ..gap.clone() }));
+        let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
         let table = vault.known_members();
         Self {
             journal: has_agent.then_some(journal),
@@ -57,6 +64,7 @@ impl LocalFacts {
             lineage: Lineage::of(vault),
             words_checked_ms: vault.words_checked_ms(),
             copies: Copies::of(vault),
+            omitted_mounts,
             version: env!("CARGO_PKG_VERSION").into(),
             members_versions: table.iter().flat_map(|it| it.members().map(|record| record.software.clone())).collect(),
             ..Self::default()

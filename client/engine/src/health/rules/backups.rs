@@ -129,6 +129,19 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+pub(super) fn mounts(facts: &Status, list: &mut ProblemList<'_>) {
+    for path in &facts.local.omitted_mounts {
+        let name = human::name(path.as_bytes());
+        list.add(
+            ProblemKind::Mount,
+            format!("{name} is left out, as it is a mounted cloud or an open encrypted folder"),
+        )
+        .about(path)
+        .advise("'potluck gaps --keep PATH' backs it up too, and 'potluck gaps --accept PATH' ends this note.")
+        .discreetly("A mounted cloud or an open encrypted folder is left out. 'potluck status' names it.");
+    }
+}
+
 pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.is_staging_stuck {
         list.add(ProblemKind::Staged, "changes made in a mount do not reach the cluster").offer(Remedy::ReviewMount);

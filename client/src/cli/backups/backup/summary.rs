@@ -93,6 +93,12 @@ pub(super) fn print_summary(
     for link in stats.gaps.open().filter(|gap| gap.kind == GapKind::Link) {
         screen.warn(format!("{}. Only the link is stored: see 'potluck gaps'", gaps::line(link)));
     }
+    for database in stats.gaps.open().filter(|gap| gap.kind == GapKind::Database) {
+        screen.warn(format!("{}. See 'potluck gaps'", gaps::line(database)));
+    }
+    for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {
+        screen.note(gaps::line(mount));
+    }
     let id = short(&done.id);
     if !done.complete {
         screen.warn(format!(

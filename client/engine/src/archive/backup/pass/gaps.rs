@@ -9,7 +9,8 @@ use super::{Pass, Work};
 use crate::archive::databases::{self, LOGS};
 use crate::archive::error::FileError;
 use crate::archive::report::Event;
-use crate::archive::walk::{Found, key_of};
+use crate::archive::walk::{Found, Walk, key_of};
+use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
@@ -41,6 +42,16 @@ impl Pass<'_> {
         is_open
     }
 
+    /// Records the running databases and the mounts that a walk has met. Call it once all files are read.
+    pub(super) fn add_gaps_of(&mut self, walk: &Walk<'_>) {
+        for server in walk.servers.iter().filter(|server| server.has_run()) {
+            self.gap(GapKind::Database, &server.path, 0, false);
+        }
+        for (_, point) in walk.omitted.iter().filter(|(kind, _)| *kind == PathKind::Mount) {
+            self.stats.gaps.add(Gap { accepted: true, ..Gap::new(GapKind::Mount, &names::stored(point), 0, false) });
+        }
+    }
+
     /// Records the files that a recovery has not brought back. The nightly backup names all, wherever they belong.
     pub(super) fn add_unrecovered(&mut self) {
         let backup = self.backup;
@@ -70,9 +81,10 @@ impl Pass<'_> {
         if error.kind() == ErrorKind::Deadlock {
             return self.lacks_from_cloud(path, None);
         }
-        let kind = if is_named && error.kind() == ErrorKind::NotFound { GapKind::Disk } else { GapKind::Unreadable };
+        let is_absent = error.kind() == ErrorKind::TimedOut || (is_named && error.kind() == ErrorKind::NotFound);
+        let kind = if is_absent { GapKind::Disk } else { GapKind::Unreadable };
         if self.lacks(kind, path, None) {
-            self.stats.lacks_root |= is_named;
+            self.stats.lacks_root |= is_named || is_absent;
             self.leave_out(path, FileError::Read(error));
         }
     }

@@ -1,0 +1,118 @@
+# What a backup knows of a home: trash, caches, locks, mounts and database servers.
+# shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
+
+stored() { potluck dump latest "$here/f" | tar t | grep -v '/$' | sed 's|.*/||' | sort | xargs; }
+keeps_f() { printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml; }
+sets_up() {
+    potluck join --yes --no-service --no-lock --no-backup --sheet again.txt --folder f "$@" && potluck agent stop
+}
+make_files() { for path; do mkdir -p "f/${path%/*}" && echo "$path" >"f/$path"; done; }
+
+# mounts PROGRAM FOLDER: a mount that calls itself so, with the file `film`.
+mounts() {
+    mkdir -p server "$2"
+    echo film >server/film
+    bindfs -f -o "subtype=$1" server "$2" &
+    eventually test -e "$2/film"
+}
+
+case_only_a_new_set_up_leaves_out_trash_caches_and_locks() {
+    vault
+    make_files .local/share/Trash/files/junk .var/app/mail/cache/cached '#snapshot/1/old' site/.git/index.lock \
+        site/node_modules/module site/.snapshots/expected .cache/wanted/model .cache/other/cached
+    head -c 2M /dev/urandom >f/.local/share/Trash/files/junk
+    ends 0 sets_up --folder f/.cache/wanted
+    says 'saves at least 2.1 MB'
+    potluck run keys/default/nightly.toml
+    same "$(stored)" 'a expected model module'
+    sed -i /exclude-kind/d keys/default/nightly.toml
+    ends 0 sets_up
+    says 'exclude-kind = '
+    potluck run keys/default/nightly.toml
+    same "$(stored)" 'a cached cached expected index.lock junk model module old'
+    ends 2 potluck backup f --exclude-kind photos
+    says 'write one of these: trash'
+}
+
+case_the_way_into_the_trash_is_a_loss_and_the_way_out_is_none() {
+    vault
+    make_files Pictures/{1..12}.jpg site/node_modules/{1..50}.js
+    keeps_f
+    touch keys/default/agent.toml
+    potluck agent work
+    mv f/site/node_modules modules
+    potluck agent work
+    ends 0 potluck agent log
+    never_says 'deleted or rewritten'
+    mv modules f/site/node_modules
+    potluck agent work
+    mv f/Pictures 'f/#recycle'
+    potluck agent work
+    rm -r 'f/#recycle'
+    potluck agent work
+    same "$(potluck agent log | grep -c '12 files were deleted or rewritten')" 1
+}
+
+case_a_mounted_cloud_is_named_and_entered_only_once_it_is_chosen() {
+    needs root mounts bindfs
+    vault
+    mounts rclone f/Drive
+    ends 0 sets_up
+    says 'f/Drive is left out'
+    potluck run keys/default/nightly.toml
+    same "$(stored)" a
+    potluck gaps --accept f/Drive
+    umount f/Drive
+    potluck run keys/default/nightly.toml
+    mounts rclone f/Drive
+    potluck gaps --keep f/Drive
+    potluck run keys/default/nightly.toml
+    same "$(stored)" 'a film'
+}
+
+case_a_share_that_has_become_empty_keeps_its_files() {
+    needs root mounts bindfs
+    vault
+    mounts share f/photo
+    mkdir f/scratch
+    mount -t tmpfs none f/scratch
+    touch f/scratch/socket
+    potluck backup f
+    rm f/photo/film f/scratch/socket
+    ends 3 potluck backup f
+    same "$(stored)" 'a film'
+    potluck backup f --disk-gone f/photo
+    potluck backup f
+    same "$(stored)" a
+}
+
+case_a_hung_share_is_a_gap_and_the_rest_is_stored() {
+    needs root mounts bindfs
+    vault
+    mounts share f/NAS
+    local server=$!
+    mkdir g
+    potluck backup f
+    kill -STOP $server
+    echo new >f/thesis
+    potluck backup "$here/f/NAS" g --time 2020-01-01 2>named.txt &
+    ends 3 potluck backup f
+    says 'f/NAS: .*does not answer'
+    ends 3 wait $!
+    grep 'f/NAS: .*does not answer' named.txt
+    kill -CONT $server
+    same "$(stored)" 'a film thesis'
+}
+
+# long/databases.sh does this with the real servers.
+case_a_running_database_is_a_gap_unless_it_is_read_from_a_snapshot() {
+    vault
+    make_files pg/PG_VERSION pg/postmaster.pid stopped/ibdata1
+    ends 0 potluck backup f
+    says 'f/pg: 1 database whose server was running'
+    ends 3 potluck gaps
+    never_says stopped
+    cp -a f image
+    potluck backup f --read-from f=image
+    ends 0 potluck gaps
+}
