@@ -116,3 +116,54 @@ case_a_running_database_is_a_gap_unless_it_is_read_from_a_snapshot() {
     potluck backup f --read-from f=image
     ends 0 potluck gaps
 }
+
+# overwrites FILE OFFSET TEXT: its size and its modification time stay.
+overwrites() {
+    printf %s "$3" | dd of="$1" bs=1 seek="$2" conv=notrunc status=none
+    touch -d 2015-06-01 "$1"
+}
+is_stored() { potluck dump latest "$here/$1" | cmp - "$1"; }
+night() { potluck run keys/default/nightly.toml; }
+
+case_a_rotten_photo_keeps_its_sound_version_and_a_tagged_one_is_stored() {
+    vault
+    keeps_f
+    { seq 500 && head -c 300k /dev/urandom; } | tee f/{rotten,tagged,meant,chmod}.jpg >sound.jpg
+    touch -d 2015-06-01 f/*.jpg
+    night
+    overwrites f/rotten.jpg 200000 rotten
+    overwrites f/meant.jpg 200000 edited
+    overwrites f/tagged.jpg 900 'five stars'
+    chmod g+w f/chmod.jpg
+    ends 3 night
+    is_stored f/tagged.jpg
+    is_stored f/chmod.jpg
+    ends 3 potluck backup f
+    ends 3 potluck gaps
+    says 'rotten.jpg: 1 file .* signs of damage'
+    never_says 'tagged|chmod'
+    potluck gaps --accept f/meant.jpg
+    mv f/rotten.jpg aside.jpg
+    potluck restore latest "$here/f/rotten.jpg" --target /
+    cmp f/rotten.jpg sound.jpg
+    night
+    is_stored f/meant.jpg
+    ends 0 potluck gaps
+}
+
+case_a_container_on_a_disk_without_change_times_is_read_again_the_next_day() {
+    needs root mounts mkfs.exfat mount.exfat-fuse
+    vault
+    rm -r f
+    stick f
+    keeps_f
+    head -c 3M /dev/urandom >f/safe.hc
+    overwrites f/safe.hc 0 old
+    night
+    overwrites f/safe.hc 2500000 changed
+    night
+    ends 1 is_stored f/safe.hc
+    sed -i 's/"sliced_ms":[0-9]*/"sliced_ms":1/' keys/default/rechecks.json
+    night
+    is_stored f/safe.hc
+}

@@ -88,6 +88,20 @@ impl MountedDisks {
         self.kinds.get(path).copied()
     }
 
+    /// The kind of the disk that an absolute path lies on.
+    pub(crate) fn kind_around(&self, path: &Path) -> Option<DiskKind> {
+        self.mount_of(path).map(|(_, kind)| *kind)
+    }
+
+    fn mount_of(&self, path: &Path) -> Option<(&PathBuf, &DiskKind)> {
+        path.ancestors().find_map(|above| self.kinds.get_key_value(above))
+    }
+
+    /// Where the disk of an absolute path is mounted, unless the `other` path lies on it too.
+    pub(crate) fn separate_mount(&self, path: &Path, other: &Path) -> Option<PathBuf> {
+        self.mount_of(path).map(|(point, _)| point.clone()).filter(|point| !other.starts_with(point))
+    }
+
     /// The mounts that need choosing.
     pub(crate) fn to_choose(&self) -> impl Iterator<Item = &Path> {
         self.kinds.iter().filter(|(_, kind)| kind.needs_choosing()).map(|(path, _)| path.as_path())
@@ -99,7 +113,7 @@ impl MountedDisks {
     }
 
     fn ask(&self, path: &Path, deadline: Duration, question: fn(&Path)) -> io::Result<()> {
-        let nearest = path.ancestors().find_map(|above| self.kinds.get_key_value(above));
+        let nearest = self.mount_of(path);
         let Some((point, DiskKind::Served | DiskKind::Cloud | DiskKind::Decrypted)) = nearest else { return Ok(()) };
         let earlier = self.answers.lock().get(point).copied();
         let answer = match earlier {

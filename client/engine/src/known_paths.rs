@@ -80,6 +80,10 @@ pub(crate) const SHELVES: [&str; 11] = [
 /// What starts programs from a home, apart from the names with a dot.
 pub(crate) const SETTINGS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 
+/// Photos, films and documents.
+const PRECIOUS_ENDINGS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
+                                pdf doc docx odt xls xlsx ods ppt pptx odp pages numbers";
+
 /// The folder of a database server, whose files are sound only as they were at one moment.
 #[derive(Debug)]
 pub(crate) struct DatabaseFolder {
@@ -154,6 +158,14 @@ impl FromStr for PathKind {
 pub(crate) fn comes_and_goes(key: &[u8], kept: &[u8]) -> bool {
     let mut ends = (kept.len()..key.len()).filter(|at| key[*at] == b'/' || at + 1 == key.len());
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
+}
+
+/// Whether a relative path is that of a member's photo, film or document.
+pub(crate) fn is_precious(inside: &[u8]) -> bool {
+    let ending = inside.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
+    let is_of_programs =
+        inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
+    !is_of_programs && PRECIOUS_ENDINGS.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 #[cfg(test)]

@@ -154,6 +154,10 @@ fn remedy(kind: GapKind) -> &'static str {
             "back up a dump (pg_dumpall, mariadb-dump) and exclude this folder, or read it from a snapshot of the file \
              system with --read-from. The manual's page 'Files in use' has a profile for each"
         }
+        GapKind::Damaged => {
+            "rename the file, get the sound version with 'potluck restore latest PATH --target /', and have the disk \
+             checked. If the file is right as it is, accept the gap: the next backup stores it"
+        }
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",

@@ -10,6 +10,7 @@ mod links;
 mod lock;
 mod parent;
 mod pass;
+mod recheck;
 mod related;
 mod relatives;
 mod screened;
@@ -262,6 +263,7 @@ impl<'a> Backup<'a> {
         let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
+        pass.rechecks.save(complete);
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();

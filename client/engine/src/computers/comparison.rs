@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
-use crate::known_paths::comes_and_goes;
+use crate::known_paths::{comes_and_goes, is_precious};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
@@ -23,8 +23,6 @@ const FEW: u64 = 10;
 
 /// So many photos, films and documents are a large loss in a folder of any size.
 const PRECIOUS: u64 = 100;
-const PRECIOUS_ENDINGS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
-                                pdf doc docx odt xls xlsx ods ppt pptx odp pages numbers";
 
 async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
     let (mut pieces, mut ids) = (Pieces::whole(entry), HashSet::new());
@@ -54,13 +52,6 @@ pub(crate) async fn has_vanished(
             Ok(2 * old.intersection(&new).count() <= old.len())
         }
     }
-}
-
-fn is_precious(inside: &[u8]) -> bool {
-    let ending = inside.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
-    let is_of_programs =
-        inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
-    !is_of_programs && PRECIOUS_ENDINGS.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 /// What one kept folder has lost.

@@ -17,6 +17,7 @@ impl GapKind {
             Self::Unrecovered => ("unrecovered", "file", "not back from the lost computer"),
             Self::Database => ("database", "database", "whose server was running"),
             Self::Mount => ("mount", "mount", "of a cloud or an encrypted folder"),
+            Self::Damaged => ("damaged", "file", "with signs of damage on this computer's disk"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }

@@ -50,17 +50,20 @@ pub enum GapKind {
     Database,
     /// A cloud or a decrypted view is mounted here, and the member has not chosen it. Such a gap is always accepted.
     Mount,
+    /// Its bytes have changed on the computer's disk, although nobody seems to have edited it.
+    Damaged,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
 }
 
 /// By their codes.
-const KINDS: [GapKind; 12] = {
+const KINDS: [GapKind; 13] = {
     use GapKind::{
-        Attributes, Changed, Cloud, Database, Disk, Link, Locked, Mount, Room, Unknown, Unreadable, Unrecovered,
+        Attributes, Changed, Cloud, Damaged, Database, Disk, Link, Locked, Mount, Room, Unknown, Unreadable,
+        Unrecovered,
     };
-    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered, Database, Mount]
+    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered, Database, Mount, Damaged]
 };
 
 /// One path with a gap, or several of one kind in a folder.

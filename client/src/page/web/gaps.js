@@ -14,6 +14,7 @@ const KINDS = new Map([
   ["changed", "kept changing while it was read. Close its program"],
   ["attributes", "is stored without some extended attributes"],
   ["database", "belongs to a running database, and is probably stored broken. Back up a dump of it, and untick this folder"],
+  ["damaged", "looks damaged on this computer’s disk. Rename it, put the stored version back, and have the disk checked"],
   ["unrecovered", "has not come back from the lost computer. Each backup tries again"],
 ]);
 

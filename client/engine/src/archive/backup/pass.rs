@@ -20,6 +20,7 @@ use self::half_sent::HalfSentFiles;
 use self::room::Room;
 use super::links::Links;
 use super::parent::{ParentScan, Unread, place_of};
+use super::recheck::{Finding, Rechecks};
 use super::related::Related;
 use super::skipped::Skipped;
 use super::stat::{if_unchanged, is_unmodified, stamp};
@@ -126,6 +127,7 @@ pub(super) struct Pass<'a> {
     /// Has the place in a large file.
     pub(super) journal: Journal,
     half_sent: HalfSentFiles,
+    pub(super) rechecks: Rechecks<'a>,
 }
 
 /// The snapshot under construction.
@@ -144,6 +146,7 @@ impl<'a> Pass<'a> {
         let mut pass = Self {
             journal: backup.session.journal(&job),
             half_sent: HalfSentFiles::default(),
+            rechecks: Rechecks::of(backup),
             backup,
             reporter,
             related: Related::default(),
@@ -410,6 +413,14 @@ impl<'a> Pass<'a> {
         let is_unchanged = old.as_ref().is_some_and(|old| self.is_same(old, &found));
         let mut is_same = is_unchanged && old.as_ref().is_some_and(is_described);
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
+        if let Some(stored) = &old {
+            match self.rechecks.examine(parent.reader, &found, stored).await {
+                Finding::Nothing => {}
+                Finding::Same => known = Some(stored.clone()),
+                Finding::Damaged if !writer.has_lost(stored).await && self.keeps_sound_version(&found) => return Ok(()),
+                Finding::Damaged | Finding::Edited => (is_same, known) = (false, None),
+            }
+        }
         if let Some(stored) = if is_same { &old } else { &known }
             && writer.has_lost(stored).await
         {

@@ -622,12 +622,12 @@ impl VaultFolder {
     }
 
     /// The folder of what this computer's devices of the vault share.
-    pub(in crate::session) fn of_computer(&self) -> &Path {
+    pub(crate) fn of_computer(&self) -> &Path {
         self.owners().unwrap_or(&self.path)
     }
 
     /// One of this computer's JSON files. The default stands for one that is missing or damaged.
-    pub(super) fn computers_note<T: serde::de::DeserializeOwned + Default>(&self, name: &str) -> T {
+    pub(crate) fn computers_note<T: serde::de::DeserializeOwned + Default>(&self, name: &str) -> T {
         let read = || -> io::Result<T> {
             let bytes = durable::read(&self.of_computer().join(name))?;
             bytes.map_or(Ok(T::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))

@@ -110,6 +110,17 @@ impl Pass<'_> {
         }
     }
 
+    /// Records a file that looks damaged. Returns false if the member has accepted it as it is.
+    pub(super) fn keeps_sound_version(&mut self, found: &Found) -> bool {
+        let gap = self.choices.judge(Gap::new(GapKind::Damaged, &names::stored(&found.path), found.size(), true));
+        if gap.accepted {
+            return false;
+        }
+        self.stats.gaps.add(gap);
+        self.leave_out(&found.path, FileError::Unsupported("it looks damaged, so its stored version stays".into()));
+        true
+    }
+
     pub(super) fn lacks_room(&mut self, found: &Found) {
         if self.lacks(GapKind::Room, &found.path, Some(found.size())) {
             let limit = if self.stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
