@@ -542,3 +542,26 @@ case_the_agent_updates_a_copy_when_its_disk_comes() {
     mv drawer c
     eventually eval 'brings f --from c'
 }
+
+case_two_disks_take_turns_at_one_path() {
+    needs root mounts
+    vault
+    printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml
+    potluck agent work
+    mkdir one two media
+    mount --bind one media
+    potluck copy media/Potluck
+    umount media
+    ends 3 potluck copy media/Potluck
+    mount --bind two media
+    potluck copy media/Potluck
+    echo new >f/thesis
+    potluck agent work
+    potluck agent copy
+    potluck status >status.txt || true
+    grep -E 'updated [^.]*\. Another disk: .*lacks the last backup' <(xargs -d '\n' <status.txt | tr -s ' ')
+    umount media
+    mount --bind one media
+    potluck agent copy
+    same "$(potluck dump latest "$here/f/thesis" --from one/Potluck)" new
+}

@@ -26,7 +26,7 @@ pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     Ok(real.unwrap_or(path).components().collect())
 }
 
-/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, an empty folder is no disk.
+/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, only a mounted disk gets another.
 pub(crate) fn choose(
     (vault, id): (&VaultFolder, VaultId),
     path: &Path,
@@ -35,7 +35,9 @@ pub(crate) fn choose(
     let name = human::path(path);
     path.to_str().ok_or_else(|| std::io::Error::other(format!("the name {name} is not UTF-8")))?;
     let copy = match CopyFolder::of(path, id) {
-        Err(why @ CopyError::Absent(_)) if Copies::of(vault).all.contains_key(path) => {
+        Err(why @ CopyError::Absent(_))
+            if Copies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
+        {
             let text = format!("{why} To begin a new copy there, first run 'potluck copy --forget {name}'");
             return Err(step(text)(why));
         }
@@ -50,7 +52,8 @@ pub(crate) fn choose(
 }
 
 /// Whether a copy's disk is there and answers. A share may hang, so each path has at most one thread that looks.
-fn is_there(path: &Path) -> bool {
+/// The disk with the id `unless` does not count.
+fn is_there(path: &Path, unless: Option<u64>) -> bool {
     static LOOKING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
     let looking = || LOOKING.lock().unwrap_or_else(PoisonError::into_inner);
     let (path, (tell, told)) = (path.to_owned(), mpsc::channel());
@@ -58,7 +61,8 @@ fn is_there(path: &Path) -> bool {
         return false;
     }
     std::thread::spawn(move || {
-        let is_absent = matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
+        let is_absent = (unless.is_some() && CopyFolder::disk_id(&path) == unless)
+            || matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
         looking().remove(&path);
         tell.send(!is_absent)
     });
@@ -69,7 +73,14 @@ fn is_there(path: &Path) -> bool {
 pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     let mut all = Copies::of(vault).all;
     let backup_ms = (!all.is_empty()).then(|| Journal::read(vault).succeeded_ms).flatten();
-    all.retain(|path, kept| kept.is_due(backup_ms, now_ms) && is_there(path));
+    all.retain(|path, kept| match kept.is_due(backup_ms, now_ms) {
+        true => is_there(path, None),
+        false => {
+            kept.other_disks.iter().any(|other| other.is_due(backup_ms, now_ms))
+                && kept.failure.is_none()
+                && is_there(path, kept.disk)
+        }
+    });
     all.into_keys().collect()
 }
 
@@ -88,7 +99,8 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64) -> String {
         None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
         None => String::new(),
     };
-    kept.updated_ms.map_or("not complete yet".into(), age) + &advice
+    let others = kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms)));
+    kept.updated_ms.map_or("not complete yet".into(), age) + &advice + &String::from_iter(others)
 }
 
 /// A line for each. The last backup may be one that the agent has not made.

@@ -23,6 +23,7 @@ const VERSION: u16 = 1;
 pub(crate) const BLOCKS: &str = "blocks";
 const STATES: &str = "states";
 const LOCK: &str = "lock";
+const DISK_ID: &str = "potluck-copy.id";
 
 /// What a stranger needs to read the copy.
 const GUIDES: [(&str, &str); 2] = [("README.txt", include_str!("README.txt")), ("read.py", include_str!("read.py"))];
@@ -102,7 +103,20 @@ impl CopyFolder {
         is_ours.then(|| Self { path: path.into(), vault }).ok_or_else(|| CopyError::OtherVault(path.into()))
     }
 
-    /// The same, if it is of this vault.
+    /// What tells the copy at this path from one on another disk. Copies of version 0.4 get it at their next update.
+    #[must_use]
+    pub fn disk_id(path: &Path) -> Option<u64> {
+        Text::read(File::open(path.join(DISK_ID)).ok()?, MARK_LIMIT).ok()?.as_str().ok()?.trim().parse().ok()
+    }
+
+    /// Returns that id. A copy without one gets the present time for it.
+    pub fn identify(&self, now_ms: u64) -> Result<u64, CopyError> {
+        let file = self.path.join(DISK_ID);
+        let give = || durable::replace(&file, format!("{now_ms}\n").as_bytes()).map_err(CopyError::at(&file));
+        Self::disk_id(&self.path).map_or_else(|| give().map(|()| now_ms), Ok)
+    }
+
+    /// The copy at this path, if it is of this vault.
     pub fn of(path: &Path, vault: VaultId) -> Result<Self, CopyError> {
         Some(Self::open(path)?).filter(|copy| copy.vault == vault).ok_or(CopyError::OtherVault(path.into()))
     }

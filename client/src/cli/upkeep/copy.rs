@@ -116,7 +116,12 @@ pub(crate) async fn update(
     let (screen, progress, begun_ms) = (context.screen, Arc::new(Progress::default()), (context.environment.clock)());
     let mut meter = Meter::bytes(screen, "copying", 0);
     meter.follow(&progress, session);
-    let updated = async { anyhow::Ok(session.update_copy(&copy?, options, &progress).await?) }.await;
+    let updated = async {
+        let copy = copy?;
+        Copies::note_disk(session.folder(), path, copy.identify(begun_ms)?, begun_ms)?;
+        anyhow::Ok(session.update_copy(&copy, options, &progress).await?)
+    }
+    .await;
     drop(meter);
     let (vault, now_ms) = (session.folder(), (context.environment.clock)());
     Copies::note(

@@ -24,7 +24,10 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             )
             .offer(Remedy::CheckSheet);
     }
-    for (folder, copy) in local.copies.all.iter().filter(|(_, copy)| copy.is_old(facts.true_ms())) {
+    for (folder, copy) in &local.copies.all {
+        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|it| it.is_old(facts.true_ms())) else {
+            continue;
+        };
         let advice = match copy.failure {
             Some(_) => "The last try failed: 'potluck status' says why.",
             None => "Plug its disk in for a while.",

@@ -8,8 +8,12 @@ use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
+use crate::disks::{DiskKind, MountedDisks};
 
 const FILE: &str = "copies.json";
+
+/// Most other disks that are remembered for one path.
+const DISKS: usize = 16;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -29,6 +33,12 @@ pub struct KeptCopy {
     pub damaged_ms: Option<u64>,
     /// The blocks that its last state lacks, because nobody had them any more.
     pub lost: u64,
+    /// The id of the disk that was at its path last. The fields above are about that disk.
+    pub disk: Option<u64>,
+    /// The disks that take turns with it.
+    pub other_disks: Vec<KeptCopy>,
+    /// Where its disk was mounted, if that is known to be another disk than the computer's own.
+    mount_point: Option<PathBuf>,
 }
 
 impl KeptCopy {
@@ -42,6 +52,24 @@ impl KeptCopy {
             |ms: u64| now_ms.abs_diff(ms) >= DAY_MS || backup_ms.is_some_and(|it| ms < it && it <= now_ms);
         let has_rested = self.failure.is_none() || now_ms.abs_diff(self.tried_ms) >= HOUR_MS;
         has_rested && self.updated_ms.is_none_or(is_outdated)
+    }
+
+    /// Lets the fields be about this disk.
+    fn turn_to(&mut self, disk: u64, now_ms: u64) {
+        if self.disk.is_some_and(|last| last != disk) {
+            let mut others = std::mem::take(&mut self.other_disks);
+            let known = others.extract_if(.., |other| other.disk == Some(disk)).next();
+            others.insert(0, std::mem::replace(self, known.unwrap_or(Self { tried_ms: now_ms, ..Self::default() })));
+            others.truncate(DISKS);
+            self.other_disks = others;
+        }
+        self.disk = Some(disk);
+    }
+
+    /// Whether some disk is mounted where its own was.
+    #[must_use]
+    pub fn has_disk_in_place(&self) -> bool {
+        self.mount_point.as_ref().is_some_and(|point| MountedDisks::now().kind_at(point) == Some(DiskKind::Local))
     }
 
     /// Whether it is time to plug its disk in.
@@ -95,6 +123,16 @@ impl Copies {
     /// Leaves one alone from now on. Returns whether it was chosen.
     pub fn forget(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
         Self::change(vault, |all| all.remove(path).is_some())
+    }
+
+    /// Notes which disk is at a copy's path now.
+    pub fn note_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
+        let own = potluck_proto::os::canonical(vault.of_computer())?;
+        Self::change(vault, |all| {
+            let Some(kept) = all.get_mut(path) else { return };
+            kept.turn_to(disk, now_ms);
+            kept.mount_point = MountedDisks::now().separate_mount(path, &own);
+        })
     }
 
     /// Notes that an update has found damage.
