@@ -135,10 +135,10 @@ impl Placement<'_> {
         let assignment = plan::assignment(&facts);
         let mut others = plan::holders(&facts);
         others.retain(|(node, _)| *node != me && walk.contains(node));
-        let refusing = self.at.refusals.of(self.census.vault, self.census.len, self.at.now);
         // A node that does not call itself full may still lack room for a shard of this size.
-        let has_room =
-            |node: &NodeId| self.at.view.table.takes_shards(node) && (refusing.over_quota || !refusing.has(node));
+        let has_room = |node: &NodeId| {
+            self.at.view.table.takes_shards(node) && !self.at.refusals.keeps_refusing(*node, self.census.len)
+        };
         let may_hold = |node: &&NodeId| has_room(node) || facts.live.contains_key(node);
         let ring: Vec<&NodeId> = walk.iter().filter(may_hold).collect();
         // Each of these that is up has a shard that counts. An absent one without a shard gets it from repair.

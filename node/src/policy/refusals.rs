@@ -24,6 +24,9 @@ pub const PAUSE_MOST: Duration = Duration::from_secs(6 * 3600);
 /// After this many nodes refuse a vault for its quota, assume that all do.
 const SAME_REFUSED: usize = 3;
 
+/// So many refusals in a row are no passing error.
+const LASTING: u32 = 3;
+
 /// Most refusals remembered. Further ones cause no pause.
 const REMEMBERED: usize = 16_384;
 
@@ -138,6 +141,11 @@ impl Refusals {
     pub(crate) fn is_deleted_elsewhere(&self, vault: VaultTag, ring: &[NodeId]) -> bool {
         let known = self.0.lock();
         ring.iter().any(|node| known.get(&(Some(vault), *node)).is_some_and(|refusal| refusal.is_deleted))
+    }
+
+    /// Whether a node has had no room for a shard of `len` bytes several times in a row.
+    pub(crate) fn keeps_refusing(&self, node: NodeId, len: u32) -> bool {
+        self.0.lock().get(&(None, node)).is_some_and(|refusal| refusal.times >= LASTING && refusal.len <= len)
     }
 
     /// Records that a node accepted a shard of this vault.

@@ -43,9 +43,6 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
         let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
         for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
             match handoff {
-                _ if is_unwanted(core, view, &stripe) => {
-                    changed.extend(rebuild::trash(core, stripe, index).await.then_some(view.me));
-                }
                 Handoff::Drop { keeper, is_home } => {
                     let keeps = is_home || told.tell(core, keeper).await;
                     if keeps && core.leaving() && rebuild::hand_over(core, view, stripe, index, keeper).await {
@@ -60,7 +57,11 @@ pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe
                 Handoff::Send(mut targets) => {
                     targets.retain(|node| !taken.contains(node));
                     // Another leaving node may choose the same taker, so only the next look can drop the shard.
-                    taken.extend(offer(core, view, stripe, index, targets).await);
+                    let taker = offer(core, view, stripe, index, targets).await;
+                    taken.extend(taker);
+                    if taker.is_none() && is_unwanted(core, view, &stripe) && core.leaving() {
+                        changed.extend(rebuild::trash(core, stripe, index).await.then_some(view.me));
+                    }
                 }
                 Handoff::Cover { keeper, mut takers } => {
                     takers.retain(|node| !taken.contains(node));

@@ -102,9 +102,11 @@ fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
 #[test]
 fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
     let (mut world, mut ledger) = stand_in();
-    [4, 6, 7, 9].into_iter().for_each(|place| refuse(&world, place));
-    let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
-    assert!(matches!(&handoff, Handoff::Forgo(holders) if holders.len() == 5), "{handoff:?}");
+    for is_forgone in [false, false, true] {
+        [4, 6, 7, 9].into_iter().for_each(|place| refuse(&world, place));
+        let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+        assert_eq!(is_forgone, matches!(&handoff, Handoff::Forgo(holders) if holders.len() == 5), "{handoff:?}");
+    }
 }
 
 #[test]

@@ -120,7 +120,10 @@ fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -
             format!(". {name} has left its backups behind: 'potluck node vaults end {id}' frees them")
         } else {
             // Otherwise a locked vault's old stripes stay for a month, and take the room of its next backups.
-            format!(". {name} can follow a narrower scheme with 'potluck vault recode', and then 'potluck prune --now'")
+            format!(
+                ". {name} can follow a narrower scheme with 'potluck vault recode', and then 'potluck prune --now', \
+                 which frees its deleted data at once and for good"
+            )
         }
     };
     vaults.take(VAULTS_NAMED).map(way).collect()
