@@ -1,7 +1,7 @@
 # What a backup knows of a home: trash, caches, locks, mounts and database servers.
 # shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
 
-stored() { potluck dump latest "$here/f" | tar t | grep -v '/$' | sed 's|.*/||' | sort | xargs; }
+stored() { potluck dump latest "$here/f" "$@" | tar t | grep -v '/$' | sed 's|.*/||' | sort | xargs; }
 keeps_f() { printf '[backup]\npaths = ["%s"]\n' "$here/f" >keys/default/nightly.toml; }
 sets_up() {
     potluck join --yes --no-service --no-lock --no-backup --sheet again.txt --folder f "$@" && potluck agent stop
@@ -57,7 +57,8 @@ case_a_mounted_cloud_is_named_and_entered_only_once_it_is_chosen() {
     needs root mounts bindfs
     vault
     mounts rclone f/Drive
-    ends 0 sets_up
+    mkdir server/Docs
+    ends 0 sets_up --folder f/Drive/Docs
     says 'f/Drive is left out'
     potluck run keys/default/nightly.toml
     same "$(stored)" a
@@ -78,7 +79,12 @@ case_a_share_that_has_become_empty_keeps_its_files() {
     mount -t tmpfs none f/scratch
     touch f/scratch/socket
     potluck backup f
-    rm f/photo/film f/scratch/socket
+    rm f/scratch/socket
+    umount f/photo
+    mkdir locked
+    mount -t tmpfs none locked
+    mkdir locked/photo
+    mount --bind locked/photo f/photo
     ends 3 potluck backup f
     same "$(stored)" 'a film'
     potluck backup f --disk-gone f/photo
@@ -91,27 +97,36 @@ case_a_hung_share_is_a_gap_and_the_rest_is_stored() {
     vault
     mounts share f/NAS
     local server=$!
-    mkdir g
+    local others=() other
+    mkdir g h server/Bücher
+    printf '[backup]\npaths = ["%s", "%s"]\n' "$here/f/NAS" "$here/g" >named.toml
+    potluck run named.toml
     potluck backup f
     kill -STOP $server
     echo new >f/thesis
-    potluck backup "$here/f/NAS" g --time 2020-01-01 2>named.txt &
+    potluck run named.toml &
+    others+=($!)
+    potluck backup f/NAS/Bücher h &
+    others+=($!)
+    potluck backup f g --exclude-path "$here/f/NAS"
     ends 3 potluck backup f
     says 'f/NAS: .*does not answer'
-    ends 3 wait $!
-    grep 'f/NAS: .*does not answer' named.txt
+    for other in "${others[@]}"; do ends 3 wait "$other"; done
     kill -CONT $server
-    same "$(stored)" 'a film thesis'
+    same "$(stored --path "$here/f")" 'a film thesis'
 }
 
 # long/databases.sh does this with the real servers.
 case_a_running_database_is_a_gap_unless_it_is_read_from_a_snapshot() {
     vault
-    make_files pg/PG_VERSION pg/postmaster.pid stopped/ibdata1
+    make_files pg/pg_twophase/1 pg/postmaster.pid stopped/ibdata1 stale/ib{data1,tmp1}
+    touch -d 2019-01-01 f/stale/*
     ends 0 potluck backup f
     says 'f/pg: 1 database whose server was running'
     ends 3 potluck gaps
-    never_says stopped
+    never_says 'stopped|stale'
+    potluck backup f --exclude 'pg/*'
+    ends 0 potluck gaps
     cp -a f image
     potluck backup f --read-from f=image
     ends 0 potluck gaps

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::{LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use potluck_proto::sync::Mutex;
@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// An answer holds for so long, as a list may name thousands of files on one share.
 const FRESH: Duration = Duration::from_secs(10);
 
-const NETWORK: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "autofs"];
+const NETWORK: [&str; 6] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph"];
 
 /// How FUSE programs name themselves, as a mount's subtype or its source.
 const CLOUDS: [&str; 9] =
@@ -32,8 +32,6 @@ const DECRYPTING: [&str; 5] = ["gocryptfs", "encfs", "cryfs", "securefs", "fuse-
 pub(crate) enum DiskKind {
     /// A device of this computer.
     Local,
-    /// It begins empty at each start.
-    Memory,
     /// Another machine or a program serves it, and may stop answering.
     Served,
     /// Reading a file downloads it.
@@ -51,7 +49,6 @@ impl DiskKind {
             Some(program) if DECRYPTING.contains(&program) => Self::Decrypted,
             Some(_) => Self::Served,
             None if NETWORK.contains(&file_system) => Self::Served,
-            None if matches!(file_system, "tmpfs" | "ramfs" | "mqueue" | "hugetlbfs") && mount.is_whole => Self::Memory,
             None => Self::Local,
         }
     }
@@ -65,22 +62,30 @@ impl DiskKind {
 #[derive(Debug, Clone, Copy)]
 enum Answer {
     Given(Instant),
-    /// The mount is not asked again: each question would cost the deadline, and a thread.
+    /// The mount is not asked again until it has answered: each question would cost the deadline, and a thread.
     Overdue,
+}
+
+/// By mount point.
+static ANSWERS: LazyLock<Mutex<BTreeMap<PathBuf, Answer>>> = LazyLock::new(Mutex::default);
+
+/// Whether the disk of a path does not answer, so that touching the path would hang.
+#[must_use]
+pub fn is_on_hung_disk(path: &Path) -> bool {
+    std::path::absolute(path).is_ok_and(|path| MountedDisks::now().check_answers(&path).is_err())
 }
 
 /// The mounts at one moment, apart from those of vaults.
 #[derive(Debug, Default)]
 pub(crate) struct MountedDisks {
     kinds: BTreeMap<PathBuf, DiskKind>,
-    answers: Mutex<BTreeMap<PathBuf, Answer>>,
 }
 
 impl MountedDisks {
     pub(crate) fn now() -> Self {
         let mounts = mount_table::all().into_iter().filter(|mount| !mount.is_vault);
         // The last mount at a path hides the earlier ones.
-        Self { kinds: mounts.map(|mount| (mount.path.clone(), DiskKind::of(&mount))).collect(), ..Self::default() }
+        Self { kinds: mounts.map(|mount| (mount.path.clone(), DiskKind::of(&mount))).collect() }
     }
 
     /// The kind of what is mounted at this very path.
@@ -115,22 +120,23 @@ impl MountedDisks {
     fn ask(&self, path: &Path, deadline: Duration, question: fn(&Path)) -> io::Result<()> {
         let nearest = self.mount_of(path);
         let Some((point, DiskKind::Served | DiskKind::Cloud | DiskKind::Decrypted)) = nearest else { return Ok(()) };
-        let earlier = self.answers.lock().get(point).copied();
-        let answer = match earlier {
-            Some(Answer::Given(at)) if at.elapsed() < FRESH => return Ok(()),
-            Some(Answer::Overdue) => Answer::Overdue,
-            _ => {
-                let (sender, answer) = mpsc::channel();
-                let asked = point.clone();
-                std::thread::Builder::new().spawn(move || {
-                    question(&asked);
-                    sender.send(Answer::Given(Instant::now()))
-                })?;
-                answer.recv_timeout(deadline).unwrap_or(Answer::Overdue)
+        let mut answers = ANSWERS.lock();
+        answers.retain(|_, answer| !matches!(answer, Answer::Given(at) if at.elapsed() >= FRESH));
+        if !answers.contains_key(point) {
+            drop(answers);
+            let (sender, has_answered) = mpsc::channel();
+            let asked = point.clone();
+            std::thread::Builder::new().spawn(move || {
+                question(&asked);
+                ANSWERS.lock().insert(asked, Answer::Given(Instant::now()));
+                sender.send(())
+            })?;
+            if has_answered.recv_timeout(deadline).is_ok() {
+                return Ok(());
             }
-        };
-        self.answers.lock().insert(point.clone(), answer);
-        match answer {
+            answers = ANSWERS.lock();
+        }
+        match answers.entry(point.clone()).or_insert(Answer::Overdue) {
             Answer::Given(_) => Ok(()),
             Answer::Overdue => Err(io::Error::new(io::ErrorKind::TimedOut, "its disk or server does not answer")),
         }
@@ -143,18 +149,16 @@ mod tests {
 
     #[test]
     fn a_mount_is_known_by_its_type_or_its_program() {
-        for (root, about, kind) in [
-            ("/", "fuseblk /dev/sdb1", DiskKind::Local),
-            ("/", "ecryptfs /volume1/@photo@", DiskKind::Local),
-            ("/", "tmpfs none", DiskKind::Memory),
-            ("/photo", "tmpfs none", DiskKind::Local),
-            ("/", "cifs //nas/photo", DiskKind::Served),
-            ("/", "fuse.sshfs rclone", DiskKind::Served),
-            ("/", "fuse.rclone drive:", DiskKind::Cloud),
-            ("/", "fuse pCloud.fs", DiskKind::Cloud),
-            ("/", "fuse.gocryptfs /srv/.safe", DiskKind::Decrypted),
+        for (about, kind) in [
+            ("fuseblk /dev/sdb1", DiskKind::Local),
+            ("ecryptfs /volume1/@photo@", DiskKind::Local),
+            ("cifs //nas/photo", DiskKind::Served),
+            ("fuse.sshfs rclone", DiskKind::Served),
+            ("fuse.rclone drive:", DiskKind::Cloud),
+            ("fuse pCloud.fs", DiskKind::Cloud),
+            ("fuse.gocryptfs /srv/.safe", DiskKind::Decrypted),
         ] {
-            let mount = mount_table::parse(format!("2 1 0:5 {root} /mnt rw - {about} rw").as_bytes()).unwrap();
+            let mount = mount_table::parse(format!("2 1 0:5 / /mnt rw - {about} rw").as_bytes()).unwrap();
             assert_eq!(DiskKind::of(&mount), kind, "{about}");
         }
     }
@@ -162,7 +166,7 @@ mod tests {
     #[test]
     fn a_hung_share_is_waited_for_once_and_a_local_disk_never() {
         let kinds = [("/", DiskKind::Local), ("/hung", DiskKind::Served), ("/sound", DiskKind::Served)];
-        let disks = MountedDisks { kinds: kinds.map(|(path, kind)| (path.into(), kind)).into(), ..Default::default() };
+        let disks = MountedDisks { kinds: kinds.map(|(path, kind)| (path.into(), kind)).into() };
         let hangs = |_: &Path| loop {
             std::thread::park();
         };

@@ -95,7 +95,7 @@ pub(crate) struct DatabaseFolder {
 
 /// PostgreSQL, and MariaDB or MySQL.
 pub(crate) const DATABASES: [DatabaseFolder; 2] = [
-    DatabaseFolder { always: "PG_VERSION", while_running: "postmaster.pid" },
+    DatabaseFolder { always: "pg_twophase", while_running: "postmaster.pid" },
     DatabaseFolder { always: "ibdata1", while_running: "ibtmp1" },
 ];
 

@@ -8,6 +8,12 @@ use bytes::Bytes;
 
 use super::local::begins;
 use crate::known_paths::DatabaseFolder;
+use crate::nightly::DAY_MS;
+use crate::os::FileMetadata;
+use crate::os::metadata::Stat;
+
+/// A server's folder in which no file was written for so long is at rest.
+const QUIET_MS: u64 = 30 * DAY_MS;
 
 /// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
 pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
@@ -50,16 +56,24 @@ pub(super) struct ServerFolder {
     /// It exists while the server runs.
     sign: PathBuf,
     was_running: bool,
+    /// When the newest of its files in the backup was written, in milliseconds since 1970.
+    written_ms: u64,
 }
 
 impl ServerFolder {
     pub(super) fn at(path: &Path, database: &DatabaseFolder) -> Self {
         let sign = path.join(database.while_running);
-        Self { path: path.into(), was_running: sign.exists(), sign }
+        Self { path: path.into(), was_running: sign.exists(), sign, written_ms: 0 }
     }
 
-    /// Whether the server ran then, or has been started since.
-    pub(super) fn has_run(&self) -> bool {
-        self.was_running || self.sign.exists()
+    pub(super) fn note_file(&mut self, path: &Path, metadata: &Stat) {
+        if path.starts_with(&self.path) {
+            self.written_ms = self.written_ms.max((metadata.mtime_ns() / 1_000_000).try_into().unwrap_or(0));
+        }
+    }
+
+    /// Whether the server ran then, or has been started since. An old copy may have the sign too.
+    pub(super) fn has_run(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.written_ms) < QUIET_MS && (self.was_running || self.sign.exists())
     }
 }

@@ -168,12 +168,12 @@ impl<'a> Walk<'a> {
         let Rules::Backup(filter) = self.rules else { return false };
         let kind = next.origin.and_then(|_| filter.excluded_kind(&next.path, &next.key));
         next.is_passage = (next.is_passage || kind.is_some()) && !filter.nested.contains(&next.path);
-        if !next.is_passage || filter.nested.iter().any(|named| named.starts_with(&next.path)) {
+        if !next.is_passage {
             return false;
         }
         let is_noted = |kind: &PathKind| *kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT;
         self.omitted.extend(kind.filter(is_noted).map(|kind| (kind, next.path.clone())));
-        true
+        !filter.nested.iter().any(|named| named.starts_with(&next.path))
     }
 
     /// Whether a cloud or a decrypted view has been mounted here since the backup began.
@@ -208,7 +208,6 @@ impl<'a> Walk<'a> {
         let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
         if let Rules::Backup(filter) = self.rules
             && next.key.ends_with(b"/")
-            && !filter.excludes.other_file_systems
             && filter.disks.kind_at(&next.path).is_some()
         {
             filter.disks.check_answers(&next.path)?;
@@ -323,6 +322,9 @@ impl Iterator for Walk<'_> {
                 if (metadata.is_file() && too_large) || is_legacy || next.key.is_empty() {
                     continue;
                 }
+            }
+            if let Some(server) = self.servers.last_mut().filter(|_| metadata.is_file()) {
+                server.note_file(&next.path, &metadata);
             }
             let Next { path, key, origin, inside, .. } = next;
             let mounted = metadata.is_dir()

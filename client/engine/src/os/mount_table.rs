@@ -15,8 +15,6 @@ pub struct Mount {
     /// Such as `ext4` or `fuse.rclone`.
     pub(crate) file_system: String,
     pub(crate) source: String,
-    /// It shows the top of its file system, and no folder inside.
-    pub(crate) is_whole: bool,
 }
 
 /// All mounts, the oldest first.
@@ -46,7 +44,7 @@ pub(crate) fn ask_server(point: &Path) {
 
 pub(crate) fn parse(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
-    let [id, _, device, root, path, .., kind, source, options] = fields[..] else { return None };
+    let [id, _, device, _, path, .., kind, source, options] = fields[..] else { return None };
     Some(Mount {
         identity: [id, device].join(&b' '),
         path: unescaped(path)?,
@@ -56,7 +54,6 @@ pub(crate) fn parse(line: &[u8]) -> Option<Mount> {
         read_only: options.starts_with(b"ro"),
         file_system: String::from_utf8_lossy(kind).into(),
         source: String::from_utf8_lossy(source).into(),
-        is_whole: root == b"/",
     })
 }
 

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::Source;
+use super::stat::stamp;
 use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
-use crate::disks::DiskKind;
+use crate::disks::is_on_hung_disk;
 use crate::os::{NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
@@ -66,6 +67,11 @@ pub(super) fn was_mounted(entry: &Entry) -> bool {
     entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
 }
 
+/// Whether a former mount point has gone.
+pub(super) fn is_removed(place: &Path) -> bool {
+    !is_on_hung_disk(place) && place.symlink_metadata().is_err()
+}
+
 /// The local path of a folder's key.
 pub(super) fn place_of(key: &[u8]) -> PathBuf {
     names::local(key).unwrap_or_else(|| Path::new("/").join(names::holdable(key.strip_suffix(b"/").unwrap_or(key))))
@@ -105,20 +111,20 @@ impl<'r> ParentScan<'r> {
         if !found.metadata.is_dir() && self.hides_disk(&found.key).await? {
             return Ok(true);
         }
-        if old.is_some_and(|old| self.had_disk(&found.key, old)) && self.shows_no_disk(found) {
+        if old.is_some_and(|old| self.had_disk(&found.key, old) && self.shows_no_disk(found, old)) {
             self.await_disk(found.path.clone());
         }
         Ok(self.missing.has(&found.key))
     }
 
-    /// A container gets an empty mount in place of a share that is locked, or that was not mounted at its start.
-    fn shows_no_disk(&self, found: &Found) -> bool {
+    /// A container gets an empty mount in place of a share that is locked, or that was not mounted at its start. A
+    /// folder that somebody has emptied is still the same inode.
+    fn shows_no_disk(&self, found: &Found, old: &Entry) -> bool {
         if !found.mounted {
             return !is_mount_point(&found.path);
         }
-        let filter = &self.source.filter;
-        !filter.excludes.other_file_systems
-            && filter.disks.kind_at(&found.path).is_some_and(|kind| kind != DiskKind::Memory)
+        !self.source.filter.excludes.other_file_systems
+            && Attributes::of(old).is_ok_and(|had| had.inode != stamp(&found.metadata).1)
             && is_empty_folder(&found.path)
     }
 
@@ -156,7 +162,7 @@ impl<'r> ParentScan<'r> {
     fn look_for_disk(&mut self, key: &Bytes, gone: &[Bytes]) {
         let place = place_of(key);
         let mut folders = gone.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
-        if place.symlink_metadata().is_err() && !folders.any(|folder| self.source.filter.patterns.matches(folder)) {
+        if !folders.any(|folder| self.source.filter.patterns.matches(folder)) && is_removed(&place) {
             self.await_disk(place);
         }
     }

@@ -19,7 +19,7 @@ use self::gaps::{Lacking, is_scratch};
 use self::half_sent::HalfSentFiles;
 use self::room::Room;
 use super::links::Links;
-use super::parent::{ParentScan, Unread, place_of};
+use super::parent::{ParentScan, Unread, is_removed, place_of};
 use super::recheck::{Finding, Rechecks};
 use super::related::Related;
 use super::skipped::Skipped;
@@ -237,7 +237,7 @@ impl<'a> Pass<'a> {
     async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
         for key in self.related.mount_points(folder).await {
             let (place, source) = (place_of(&key), self.backup.source);
-            if place.symlink_metadata().is_err()
+            if is_removed(&place)
                 && source.awaits_disk(&place)
                 && !source.filter.patterns.matches_with_parents(&key)
                 && !self.missing.has(&key)

@@ -83,7 +83,7 @@ impl<'a> Source<'a> {
     pub fn omitted_mounts(&self) -> Vec<&Path> {
         let Filter { kinds, disks, nested, .. } = &self.filter;
         let is_inside = |point: &&Path| self.roots.iter().any(|root| point.starts_with(root) && point != root);
-        let is_unnamed = |point: &&Path| !nested.iter().any(|named| named.starts_with(point));
+        let is_unnamed = |point: &&Path| !nested.contains(*point);
         disks.to_choose().filter(|_| kinds.contains(&PathKind::Mount)).filter(is_inside).filter(is_unnamed).collect()
     }
 

@@ -148,8 +148,10 @@ fn left_by_root(path: &Path, error: &io::Error) -> String {
 
 /// Expands a leading `~` or `$HOME`, unless the literal path exists.
 pub fn expanded(path: PathBuf) -> PathBuf {
-    // Earlier versions created a folder named `~` by mistake, and it may hold the keys.
-    if path.exists() && path.components().count() > 1 { path } else { in_home(&path, std::env::home_dir().as_deref()) }
+    let expanded = in_home(&path, std::env::home_dir().as_deref());
+    // Earlier versions created a folder named `~` by mistake, and it may hold the keys. Any other path is not touched,
+    // as its disk may hang.
+    if expanded == path || (path.components().count() > 1 && path.exists()) { path } else { expanded }
 }
 
 fn io_at(path: &Path) -> impl FnOnce(io::Error) -> HomeError + '_ {

@@ -59,8 +59,10 @@ fn meant(line: Line<'_>) -> Option<PathBuf> {
 /// Finds a typed path on disk: expands `~`, and tries both Unicode forms of letters like `ü`.
 pub(super) fn spelled(typed: &Path) -> PathBuf {
     // Such a path has no other spelling, so its disk is not asked, which may hang.
-    let is_plain = typed.is_absolute() && typed.as_os_str().is_ascii();
-    if is_plain || is_there(typed) {
+    if typed.as_os_str().is_ascii() {
+        return expanded(typed.into());
+    }
+    if crate::archive::is_on_hung_disk(typed) || is_there(typed) {
         return typed.into();
     }
     expanded(typed.into()).iter().fold(PathBuf::new(), |folder, name| {

@@ -44,7 +44,8 @@ impl Pass<'_> {
 
     /// Records the running databases and the mounts that a walk has met. Call it once all files are read.
     pub(super) fn add_gaps_of(&mut self, walk: &Walk<'_>) {
-        for server in walk.servers.iter().filter(|server| server.has_run()) {
+        let now_ms = self.backup.session.now_ms();
+        for server in walk.servers.iter().filter(|server| server.has_run(now_ms)) {
             self.gap(GapKind::Database, &server.path, 0, false);
         }
         for (_, point) in walk.omitted.iter().filter(|(kind, _)| *kind == PathKind::Mount) {
