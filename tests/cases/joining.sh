@@ -24,6 +24,19 @@ founds() { enters "$1" 4811 found; }
 joins() { enters "$1" "$2" join "$(as "${3:-ann}" potluck invite "$1")"; }
 words() { grep -oE '[0-9]+\. [a-z]+' "$1.txt" | sort -n | cut -d' ' -f2 | xargs; }
 
+case_a_member_hears_that_the_disk_of_its_node_fails() {
+    needs root mounts mkfs.ext4
+    mkdir usb
+    truncate -s 3G usb.image
+    mkfs.ext4 -q usb.image
+    mount -o loop usb.image usb || skip "needs a loop device"
+    enters ann 4811 found --data "$here/usb/node"
+    mount -o remount,abort usb
+    as ann potluck put ann/Photos/cat.jpg cat &
+    hears() { [[ $(as ann potluck status --json || true) == *'"node-disk"'* ]]; }
+    eventually hears
+}
+
 case_a_join_asks_for_the_test_notice_and_tells_of_sleep() {
     needs python3
     founds ann

@@ -14,7 +14,7 @@ use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
 use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
 
-use super::facts::outlook::DepartedMember;
+use super::facts::outlook::{DepartedMember, FailingDisk};
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::cluster::NodeStatus;
@@ -116,6 +116,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Deleted => guard.large_deletions.push(LargeDeletion::default()),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
         Kind::Recovered => local.recovery = read(json!({ "ended_ms": NOW, "late_conflicts": 1 })),
+        Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label: "attic".into(), is_own: true }),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
         Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
         Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),

@@ -4,6 +4,7 @@ use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::StatusReply;
 
 use super::reports::Reports;
 
@@ -24,6 +25,21 @@ pub(crate) struct ClubOutlook {
     pub(crate) gives_nothing: bool,
     /// The other members of that kind whose backups still take room.
     pub(crate) departed: Vec<DepartedMember>,
+    pub(crate) failing_disks: Vec<FailingDisk>,
+}
+
+/// A machine that cannot write to its disk.
+#[derive(Debug)]
+pub(crate) struct FailingDisk {
+    pub(crate) label: String,
+    /// It is a machine of this member.
+    pub(crate) is_own: bool,
+}
+
+/// A node calls itself full whenever it takes nothing. Failed writes with space to spare show another cause.
+fn has_failing_disk(status: &StatusReply) -> bool {
+    let has_space = status.used.saturating_add(status.trash) < status.capacity / 10 * 9;
+    status.full && has_space && status.store.as_ref().is_some_and(|store| store.failures > 0)
 }
 
 #[derive(Debug)]
@@ -58,6 +74,11 @@ impl ClubOutlook {
             let vault = account.vaults.iter().copied().find(has_departed)?;
             Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
         });
+        let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status)).map(|(node, _)| {
+            let zones = table.owner(&own).zip(table.record(&node));
+            let is_own = zones.is_some_and(|(owner, record)| owner.zone == record.cert.zone());
+            FailingDisk { label: reports.label(node), is_own }
+        });
         Self {
             misses_goal,
             safer: club.safer().and_then(offer),
@@ -69,6 +90,7 @@ impl ClubOutlook {
             lacks_inviter: reports.inviters.is_empty() && reports.overview.stripes.silent == 0,
             gives_nothing: has_departed(&own),
             departed: departed.collect(),
+            failing_disks: failing_disks.collect(),
         }
     }
 }

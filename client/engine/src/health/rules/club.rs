@@ -33,6 +33,14 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))
             .offer(Remedy::Invite);
     }
+    for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
+        list.add(ProblemKind::NodeDisk, format!("your machine {} cannot write to its disk", disk.label))
+            .about(&disk.label)
+            .advise(
+                "The disk may be failing, or other files have filled it. Check its cable and its free space, and \
+                 restart that machine. If this comes back, replace the disk.",
+            );
+    }
     if outlook.lacks_inviter {
         list.add(ProblemKind::Inviter, "no machine of the club can invite")
             .advise("Use the founder's paper with the club's key, on a machine that gives space.")

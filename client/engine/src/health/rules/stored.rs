@@ -154,6 +154,9 @@ impl Status {
 
     /// What to do about short room. Room can return by itself, even between a backup and its notice.
     pub(super) fn ways_to_room(&self) -> String {
+        if let Some(disk) = self.outlook.failing_disks.first().filter(|_| self.room() != self.room_by_quota()) {
+            return format!("The machine {} cannot write to its disk: have its owner look at that.", disk.label);
+        }
         let until_ms = self.guard.as_ref().and_then(|guard| guard.waiting_until_ms);
         let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
