@@ -27,6 +27,9 @@ const MB: u64 = 1_000_000;
 /// The ring weighs each disk as if it were so many times as large.
 const SCALE: u64 = 20_000;
 
+/// Longer than vetting, than the vaults' delay, and than an absence that counts as a loss.
+const MONTH: u32 = 31;
+
 /// No life takes more days.
 const DAYS: u32 = 3000;
 

@@ -7,11 +7,8 @@ use potluck_proto::wire::{AdminReply, admin};
 use rand::RngExt;
 
 use super::forecast::Change;
-use super::{ClubLife, MB};
+use super::{ClubLife, MB, MONTH};
 use crate::life::members::text;
-
-/// Longer than vetting, than the vaults' delay, and than an absence that counts as a loss.
-pub(super) const MONTH: u32 = 31;
 
 impl ClubLife {
     pub(super) fn state_of(&self, machine: usize) -> admin::State {

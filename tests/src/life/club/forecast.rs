@@ -11,8 +11,7 @@ use potluck_proto::member::{Aged, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 
-use super::ClubLife;
-use super::changes::MONTH;
+use super::{ClubLife, MONTH};
 use crate::life::processes::field;
 
 impl ClubLife {
