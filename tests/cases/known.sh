@@ -57,8 +57,7 @@ case_a_mounted_cloud_is_named_and_entered_only_once_it_is_chosen() {
     needs root mounts bindfs
     vault
     mounts rclone f/Drive
-    mkdir server/Docs
-    ends 0 sets_up --folder f/Drive/Docs
+    ends 0 sets_up
     says 'f/Drive is left out'
     potluck run keys/default/nightly.toml
     same "$(stored)" a
@@ -66,9 +65,13 @@ case_a_mounted_cloud_is_named_and_entered_only_once_it_is_chosen() {
     umount f/Drive
     potluck run keys/default/nightly.toml
     mounts rclone f/Drive
+    make_files Drive/Docs/letter
+    ends 0 potluck backup f f/Drive/Docs --exclude-kind mounts
+    says 'f/Drive: 1 mount'
+    same "$(stored)" 'a letter'
     potluck gaps --keep f/Drive
     potluck run keys/default/nightly.toml
-    same "$(stored)" 'a film'
+    same "$(stored)" 'a film letter'
 }
 
 case_a_share_that_has_become_empty_keeps_its_files() {

@@ -99,8 +99,10 @@ pub(crate) const DATABASES: [DatabaseFolder; 2] = [
     DatabaseFolder { always: "ibdata1", while_running: "ibtmp1" },
 ];
 
-/// The names of each pattern, the last one first.
-static PATTERNS: LazyLock<Vec<(PathKind, Vec<&[u8]>)>> = LazyLock::new(|| {
+/// The names of a pattern, the last one first.
+type PatternNames = Vec<&'static [u8]>;
+
+static PATTERNS: LazyLock<Vec<(PathKind, PatternNames)>> = LazyLock::new(|| {
     let rows = TABLE.iter().flat_map(|(kind, patterns)| patterns.iter().map(move |pattern| (*kind, pattern)));
     rows.map(|(kind, pattern)| (kind, pattern.rsplit('/').map(str::as_bytes).collect())).collect()
 });

@@ -93,13 +93,9 @@ impl Listener for Context<'_> {
             Notice::Warnings(lines) => eprint!("{lines}"),
             Notice::Doubt(doubt) => screen.warn(doubt),
             Notice::Door(door) => _ = screen.remark(format!("Friends will look for this machine at {door}.")),
-            Notice::LinkLeadsOut { link, target } => screen.note(format!(
-                "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {link}"
-            )),
+            Notice::LinkLeadsOut { link, target } => tell_of_link(screen, link, target),
             Notice::MountLeftOut(point) => tell_of_mount(screen, &human::path(point)),
-            Notice::TrashLeftOut { bytes } => {
-                _ = screen.remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)));
-            }
+            Notice::TrashLeftOut { bytes } => tell_of_saving(screen, bytes),
             Notice::KeepsTrash { profile } => offer_known_paths(screen, &human::path(profile)),
             Notice::SecondVault(name) => screen.warn(format!(
                 "{name} has backups in this cluster already, and gets a second, empty vault with new words now. The \
@@ -191,10 +187,20 @@ impl Listener for Context<'_> {
     }
 }
 
+fn tell_of_link(screen: &Screen, link: &str, target: &str) {
+    screen.note(format!(
+        "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {link}"
+    ));
+}
+
+fn tell_of_saving(screen: &Screen, bytes: u64) {
+    let _ = screen.remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)));
+}
+
 fn tell_of_mount(screen: &Screen, point: &str) {
     screen.note(format!(
-        "{point} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep \
-         {point}"
+        "{point} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: \
+         potluck gaps --keep {point}"
     ));
 }
 

@@ -26,7 +26,7 @@ pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     Ok(real.unwrap_or(path).components().collect())
 }
 
-/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, only a mounted disk gets another.
+/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, a disk must be mounted.
 pub(crate) fn choose(
     (vault, id): (&VaultFolder, VaultId),
     path: &Path,

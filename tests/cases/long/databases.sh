@@ -1,4 +1,5 @@
-# Running database servers are gaps, and the manual's dumps bring their data back: tests/cases/run PROGRAM long/databases
+# Running database servers are gaps, and the manual's dumps bring their data back.
+#   tests/cases/run PROGRAM long/databases
 # Needs Debian's postgresql, mariadb-server-core and mariadb-client. The servers listen only on sockets in `$here`.
 # shellcheck shell=bash disable=SC2154 # tests/cases/run sets the variables.
 

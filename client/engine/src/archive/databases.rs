@@ -3,17 +3,17 @@
 //! SQLite lays a log over the database when it opens it. The two are sound only as they were at one moment.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::local::begins;
 use crate::known_paths::DatabaseFolder;
-use crate::nightly::DAY_MS;
 use crate::os::FileMetadata;
 use crate::os::metadata::Stat;
 
 /// A server's folder in which no file was written for so long is at rest.
-const QUIET_MS: u64 = 30 * DAY_MS;
+const QUIET: Duration = Duration::from_secs(30 * 86_400);
 
 /// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
 pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
@@ -74,6 +74,7 @@ impl ServerFolder {
 
     /// Whether the server ran then, or has been started since. An old copy may have the sign too.
     pub(super) fn has_run(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.written_ms) < QUIET_MS && (self.was_running || self.sign.exists())
+        Duration::from_millis(now_ms.saturating_sub(self.written_ms)) < QUIET
+            && (self.was_running || self.sign.exists())
     }
 }

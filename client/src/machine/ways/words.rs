@@ -170,7 +170,7 @@ mod tests {
             let list = String::from_iter((1..).zip(&words).map(line));
             let addresses = format!("{bullet}nas.example.org\n{bullet}203.0.113.7:4702\n{bullet}");
             let text = [&texts[..2], &[&list, texts[2], &addresses], &texts[3..]].concat().join("\n");
-            let read = paper(&Answer { text, ..Answer::default() }).unwrap();
+            let read = paper(&Answer { text: text.into(), ..Answer::default() }).unwrap();
             assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
         }
     }

@@ -18,9 +18,8 @@ use crate::archive::local::open;
 use crate::archive::walk::Found;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
-use crate::nightly::{DAY_MS, HOUR_MS};
 use crate::os::metadata::renumbers;
-use crate::os::{FileIdentity, FileMetadata};
+use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, KNOWS_DISKS_WITHOUT_CTIME};
 use crate::session::{Reader, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::chunker::CHUNK_MAX;
@@ -34,8 +33,8 @@ const FILE: &str = "rechecks.json";
 const SLICE: Duration = Duration::from_secs(300);
 
 /// The least time between two slices, and between the starts of two rounds of the files that are not likely to differ.
-const SLICE_INTERVAL_MS: u64 = 20 * HOUR_MS;
-const ROUND_INTERVAL_MS: u64 = 30 * DAY_MS;
+const SLICE_INTERVAL_MS: u64 = 20 * 3_600_000;
+const ROUND_INTERVAL_MS: u64 = 30 * 86_400_000;
 
 /// Most differing files that are remembered. The next round finds the others again.
 const SUSPECTS: usize = 10_000;
@@ -46,9 +45,6 @@ const VARIED: usize = 130;
 
 /// So many bytes at a file's start name its format. No tag editor changes them.
 const MAGIC_LEN: u64 = 2;
-
-/// The system's code for a sector that cannot be read.
-const BAD_SECTOR: i32 = if cfg!(windows) { 23 } else { 5 };
 
 /// What a file's bytes have shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,7 +185,7 @@ impl<'a> Rechecks<'a> {
             (Some(Compared::Differs { offset, .. }), _) if !is_precious() => (offset, Finding::Edited),
             // No program can write there without a new change time.
             (Some(Compared::Differs { offset, .. }), _)
-                if is_untouched && !hides_writes && cfg!(target_os = "linux") =>
+                if is_untouched && !hides_writes && KNOWS_DISKS_WITHOUT_CTIME =>
             {
                 (offset, Finding::Damaged)
             }
@@ -305,19 +301,19 @@ mod tests {
     #[test]
     fn a_round_goes_on_where_its_time_ran_out_and_then_rests() {
         let mut round = Round::default();
-        round.begin_slice(ROUND_INTERVAL_MS, 30 * DAY_MS);
+        round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS);
         assert_eq!(round.due(b"a"), Some(0));
         round.next = Some(Position { key: b"b".into(), offset: 7 });
         round.time_left = Duration::ZERO;
         assert_eq!(round.due(b"c"), None);
         round.end_slice(true);
         for is_complete in [false, true] {
-            round.begin_slice(ROUND_INTERVAL_MS, 31 * DAY_MS);
+            round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS + SLICE_INTERVAL_MS);
             assert_eq!([b"a", b"b", b"c"].map(|key| round.due(key)), [None, Some(7), Some(0)]);
             round.end_slice(is_complete);
         }
-        for (day, due) in [(59, None), (60, Some(0))] {
-            round.begin_slice(ROUND_INTERVAL_MS, day * DAY_MS);
+        for (early_ms, due) in [(1, None), (0, Some(0))] {
+            round.begin_slice(ROUND_INTERVAL_MS, 2 * ROUND_INTERVAL_MS - early_ms);
             assert_eq!(round.due(b"a"), due);
         }
     }
