@@ -280,7 +280,7 @@ mod tests {
     fn a_misspelt_word_gets_a_suggestion() {
         assert_eq!(hint("elehpant"), "perhaps it is \"elephant\"");
         assert_eq!(hint("rabit"), "perhaps it is \"habit\" or \"rabbit\"");
-        assert_eq!(hint("potluck"), "look for a slip of the pen");
+        assert_eq!(hint("xylophone"), "look for a slip of the pen");
     }
 
     #[test]

@@ -19,6 +19,14 @@ fn moves(world: &mut World, ledger: &mut Ledger, cause: Cause, is_full: bool) ->
     ledger.moves(&world.at(), &found, cause, is_full).into_iter().map(|(.., what)| what).collect()
 }
 
+fn table_without(world: &World, place: usize) -> MemberTable {
+    let mut table = MemberTable::new(world.view.table.cluster());
+    for record in world.view.table.records().filter(|record| record.node() != world.walk[place]) {
+        table.add_record(record.clone());
+    }
+    table
+}
+
 fn refuse(world: &World, place: usize) {
     world.refusals.add(world.walk[place], Refused::Room { len: 1 }, &world.view.table, world.now);
 }
@@ -86,13 +94,16 @@ fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
 #[test]
 fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
     let (mut world, mut ledger) = stand_in();
-    let mut elders = MemberTable::new(world.view.table.cluster());
-    for record in world.view.table.records().filter(|record| record.node() != world.walk[4]) {
-        elders.add_record(record.clone());
-    }
-    let mut arrivals = potluck_proto::member::Arrivals::default();
-    arrivals.follow(&elders, Default::default());
-    Arc::make_mut(&mut world.view).aged = Arc::new(arrivals.aged_by(|_| true));
+    let keys = Vec::from_iter((0..=10).map(|seed| SecretKey::from_seed(&[seed; 32])));
+    let key_at = |place: usize| keys.iter().find(|key| world.walk[place] == key.public().into()).unwrap();
+    let mut table = table_without(&world, 4);
+    // Only a delegate's guest is new.
+    table.merge(&table.delegation(&keys[0], world.walk[0]));
+    let delegate = potluck_proto::cert::Issuer { key: key_at(0), mandate: table.mandate(&world.walk[0]) };
+    let cert = MemberCert::issue(delegate, world.walk[4], "", 0, 0);
+    let guest = MemberRecord { cert, ..MemberRecord::clone(world.view.table.record(&world.walk[4]).unwrap()) };
+    assert!(table.add_record(guest.sign(key_at(4))));
+    world.view = Arc::new(View::new(world.view.me, &table, world.view.ring.clone(), world.view.up.clone()));
     world.held.insert(4, 4);
     let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
     let takers = [6, 7, 9].map(|place| world.walk[place]).into();
@@ -102,6 +113,8 @@ fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
 #[test]
 fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
     let (mut world, mut ledger) = stand_in();
+    let remaining = Arc::new(table_without(&world, 8).ring());
+    world.view = Arc::new(View::new(world.view.me, &world.view.table, remaining, world.view.up.clone()));
     for is_forgone in [false, false, true] {
         [4, 6, 7, 9].into_iter().for_each(|place| refuse(&world, place));
         let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
