@@ -539,6 +539,8 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
     if !place(core, view, &slow, piece, to).await {
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }
+    // The next pass counts this copy too, but on a slow line that is hours away.
+    core.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
     core.metrics.rebalanced_shards.inc();
     tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
     Sent::Taken
@@ -546,7 +548,12 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
 
 /// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
 pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
-    is_safe_with(core, view, stripe, home, index).await && trash(core, stripe, index).await
+    let copy = core.store.held(&stripe).into_iter().find(|held| held.index == index);
+    let is_trashed = is_safe_with(core, view, stripe, home, index).await && trash(core, stripe, index).await;
+    if let Some(copy) = copy.filter(|_| is_trashed) {
+        core.shares.uncharged.lock().remove(&copy);
+    }
+    is_trashed
 }
 
 /// Trashes a local shard that its stripe can do without. Returns whether it did.

@@ -43,7 +43,7 @@ impl Balance {
 
 pub(crate) struct Bookkeeper {
     pub(crate) history: Mutex<History>,
-    /// As of the last pass.
+    /// As of the last pass, with the moves since.
     pub(crate) uncharged: Mutex<Uncharged>,
     pub(crate) balances: Mutex<BTreeMap<VaultId, Balance>>,
     pub(crate) wanted: Notify,
@@ -79,6 +79,10 @@ impl Uncharged {
 
     pub(crate) fn add(&mut self, vault: VaultTag, bytes: u64) {
         *self.by_vault.entry(vault).or_default() += bytes;
+    }
+
+    pub(crate) fn remove(&mut self, copy: &Held) {
+        self.by_vault.entry(copy.vault).and_modify(|bytes| *bytes = bytes.saturating_sub(copy.len.into()));
     }
 
     /// Adds a shard without parity that only its vault's delay keeps.

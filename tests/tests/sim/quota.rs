@@ -189,3 +189,23 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         sim.until("every stripe is whole", seconds(1800), all).await.unwrap();
     });
 }
+
+#[test]
+fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let mut sim = three_small_nodes(network).await;
+        let session = create(&mut sim, Scheme::new(1, 1).unwrap()).await.unwrap();
+        let vault = session.vault_id();
+        for number in 0..30 {
+            store(&session, &BTreeMap::from([("photo", noise(number, 400_000))])).await;
+        }
+        let before = session.cluster().used(vault).await.unwrap();
+        sim.grow(4, 4).await.unwrap();
+        session.cluster().refresh().await.unwrap();
+        while sim.store(3).owned(&vault) < before / 4 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let used = session.cluster().used(vault).await.unwrap();
+        assert!(used < before + before / 10, "seed {}: {before} bytes have become {used}", seed());
+    });
+}
