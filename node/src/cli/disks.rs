@@ -1,6 +1,6 @@
 //! `potluck node disks`: the disks on which a node keeps its shards.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
@@ -11,6 +11,7 @@ use super::{DONE, Own};
 use crate::config::path;
 use crate::identity::{self, Identity};
 use crate::os::owner;
+use crate::store::segments::check::reserve;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// Options of `disks`.
@@ -21,6 +22,9 @@ pub struct DisksArgs {
     /// Keep new shards on the disk of this folder, from the next start on; may be repeated
     #[arg(long, value_name = "DIR", value_parser = path())]
     add: Vec<PathBuf>,
+    /// Also move all shards there in the background, and then give the other disks up
+    #[arg(long = "move", requires = "add")]
+    moves: bool,
     /// Give up a disk of a stopped node. The other nodes rebuild the shards that were on it
     #[arg(long, value_name = "DIR", value_parser = path())]
     drop: Option<PathBuf>,
@@ -29,7 +33,7 @@ pub struct DisksArgs {
     dry_run: bool,
 }
 
-pub(super) fn run(DisksArgs { own: Own { data }, add, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
+pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: DisksArgs) -> anyhow::Result<u8> {
     if !dry_run {
         identity::operator(&data)?;
     }
@@ -40,14 +44,14 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, drop, dry_run }: DisksArgs
         let shelf = shelf.with_context(|| format!("{} is none of this node's disks", named.display()))?;
         anyhow::ensure!(
             !shelves::names(&shelf).is_ok_and(|names| !names.is_empty()),
-            "{} still has segments: move them to another of the node's disks or to {}. If the disk is broken, unmount it",
-            shelf.display(),
-            store.display()
+            "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
+            shelf.display()
         );
         shelves::remove(&store, &shelf)?;
         owner::hand_over(&store);
     }
     let mut listed = shelves::listed(&store)?;
+    let planned = (moves && store.is_dir()).then(|| PlannedMove::to(&add, &store)).transpose()?;
     for folder in add {
         let unusable = || format!("{} cannot be used as a disk", folder.display());
         let Some(shelf) = shelves::prepare(&folder, &listed).with_context(unusable)? else { continue };
@@ -62,10 +66,17 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, drop, dry_run }: DisksArgs
         say!("These disks can be added.");
         return Ok(DONE);
     }
+    if let Some(PlannedMove { sources, targets }) = planned {
+        shelves::begin_emptying(&sources, &targets).context("the move cannot be noted: run this again")?;
+        sources.iter().for_each(|folder| owner::hand_over_to(&data, folder));
+    }
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }
-    for shelf in listed {
+    for folder in listed.iter().chain([&store]).filter(|folder| shelves::is_emptying(folder)) {
+        say!("{}: {} still have to move", folder.display(), rough(bytes_in(folder)?));
+    }
+    for shelf in shelves::in_use(&store)? {
         match shelves::names(&shelf).and_then(|names| Ok((names.len() as u64, os::disk_space(&shelf)?.free))) {
             Ok((count, free)) => {
                 say!("{}: {}, {} free", shelf.display(), many(count, "segment", "segments"), rough(free))
@@ -74,4 +85,37 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, drop, dry_run }: DisksArgs
         }
     }
     Ok(DONE)
+}
+
+fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
+    let segments = shelves::segments_in(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+    Ok(segments.iter().map(|(_, bytes)| bytes).sum())
+}
+
+/// The folders that are to be emptied, and the shelves that take their segments.
+struct PlannedMove {
+    sources: Vec<PathBuf>,
+    targets: Vec<PathBuf>,
+}
+
+impl PlannedMove {
+    /// Fails unless all segments of the `store` fit on these disks.
+    fn to(disks: &[PathBuf], store: &Path) -> anyhow::Result<Self> {
+        let real = |disk: &PathBuf| os::canonical(disk).with_context(|| format!("there is no {}", disk.display()));
+        let targets: Vec<_> =
+            disks.iter().map(|disk| real(disk).map(|it| it.join(shelves::SHELF))).collect::<Result<_, _>>()?;
+        let mut sources = shelves::listed(store)?;
+        sources.push(store.into());
+        sources.retain(|folder| !targets.contains(folder));
+        let space = shelves::space(store, disks)?;
+        let bytes = sources.iter().map(|folder| bytes_in(folder)).sum::<anyhow::Result<u64>>()?;
+        let needed = bytes.saturating_add(reserve(space));
+        anyhow::ensure!(
+            needed <= space.free,
+            "the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk",
+            rough(needed),
+            rough(space.free)
+        );
+        Ok(Self { sources, targets })
+    }
 }

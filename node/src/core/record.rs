@@ -123,7 +123,7 @@ impl Core {
         // The store may be on a separate disk.
         let store = self.identity.folder.join(STORE_FOLDER);
         let disk =
-            shelves::space(if store.is_dir() { &store } else { &self.identity.folder }, &shelves::listed(&store)?)?;
+            shelves::space(if store.is_dir() { &store } else { &self.identity.folder }, &shelves::in_use(&store)?)?;
         let usage = self.store.usage();
         let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
         let next = Announced::next(*announced, measured, self.running_ms());

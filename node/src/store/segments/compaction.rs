@@ -96,6 +96,7 @@ impl SegmentStore {
             None => {
                 let room = self.disk.space()?.free + self.log.left();
                 let chosen = self.worth_emptying(self.need(), room).or_else(|| self.hiding_space(room));
+                let chosen = if chosen.is_some() { chosen } else { self.next_to_move()? };
                 let Some(segment) = chosen else { return Ok(Step::Idle) };
                 if !self.matches_list(segment)? {
                     return Ok(Step::Idle);

@@ -12,6 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -66,6 +67,10 @@ pub trait Disk: Send + Sync + 'static {
     fn keeps_cut_space(&self) -> bool {
         false
     }
+    /// The segments that are to move to another disk. A disk that has none left is given up.
+    fn segments_to_move(&self) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
     /// Aligned buffers, which the disk writes without copying.
     fn pool(&self) -> &Pool;
     /// How files are written, for the operator.
@@ -100,8 +105,15 @@ pub struct FolderDisk {
     folder: PathBuf,
     disk: Arc<unbuffered::Disk>,
     shelves: Vec<(PathBuf, Arc<unbuffered::Disk>)>,
+    emptying: Vec<EmptyingFolder>,
     /// Closing the file releases the lock.
     _lock: Option<File>,
+}
+
+/// A shelf, or the store's own folder, whose segments move to the other shelves.
+struct EmptyingFolder {
+    path: PathBuf,
+    is_given_up: AtomicBool,
 }
 
 struct FolderFile {
@@ -120,7 +132,14 @@ impl FolderDisk {
         let lock = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
         locked(folder, || lock.try_lock())?;
         let shelves = open_shelves(folder, |shelf, _| unbuffered::Disk::new(shelf))?;
-        Ok(Self { folder: folder.into(), shelves, disk: Arc::new(unbuffered::Disk::new(folder)?), _lock: Some(lock) })
+        let disk = Arc::new(unbuffered::Disk::new(folder)?);
+        let mut marked = shelves::listed(folder)?;
+        marked.push(folder.into());
+        // The disk that they were to move to may have been dropped since.
+        let has_target = !shelves::in_use(folder)?.is_empty();
+        marked.retain(|path| has_target && shelves::is_emptying(path));
+        let emptying = marked.into_iter().map(|path| EmptyingFolder { path, is_given_up: false.into() }).collect();
+        Ok(Self { folder: folder.into(), shelves, emptying, disk, _lock: Some(lock) })
     }
 
     /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
@@ -138,12 +157,22 @@ impl FolderDisk {
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
         let disk = unbuffered::Disk::to_read(sample.as_deref());
         let shelves = open_shelves(folder, |_, sample| Ok(unbuffered::Disk::to_read(sample)))?;
-        Ok(Self { folder: folder.into(), shelves, disk: Arc::new(disk), _lock: lock })
+        Ok(Self { folder: folder.into(), shelves, emptying: Vec::new(), disk: Arc::new(disk), _lock: lock })
+    }
+
+    /// Those that may hold segments. The disks of the others may have been unplugged.
+    fn shelves(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
+        let given_up = || self.emptying.iter().filter(|folder| folder.is_given_up.load(Ordering::Relaxed));
+        self.shelves.iter().filter(move |(shelf, _)| given_up().all(|folder| folder.path != *shelf))
+    }
+
+    fn shelves_for_new_segments(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
+        self.shelves.iter().filter(|(shelf, _)| self.emptying.iter().all(|folder| folder.path != *shelf))
     }
 
     /// Where a file is. One that is nowhere belongs in the store's own folder.
     fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
-        for (shelf, disk) in self.shelves.iter().filter(|_| shelves::is_shelved(name)) {
+        for (shelf, disk) in self.shelves().filter(|_| shelves::is_shelved(name)) {
             if shelf.join(name).try_exists()? {
                 return Ok((shelf.join(name), disk));
             }
@@ -189,7 +218,7 @@ impl Disk for FolderDisk {
         let (mut path, mut disk) = self.find(name)?;
         if shelves::is_shelved(name) && !path.exists() {
             let free = |shelf: &Path| potluck_proto::os::disk_space(shelf).map_or(0, |disk| disk.free);
-            if let Some((shelf, its_disk)) = self.shelves.iter().max_by_key(|(shelf, _)| free(shelf)) {
+            if let Some((shelf, its_disk)) = self.shelves_for_new_segments().max_by_key(|(shelf, _)| free(shelf)) {
                 (path, disk) = (shelf.join(name), its_disk);
             }
         }
@@ -205,9 +234,10 @@ impl Disk for FolderDisk {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.folder)? {
             // A name that is not UTF-8 is not one of ours.
-            names.extend(entry?.file_name().into_string().ok().filter(|name| name != LOCK && name != shelves::LIST));
+            let name = entry?.file_name().into_string().ok();
+            names.extend(name.filter(|name| ![LOCK, shelves::LIST, shelves::EMPTYING].contains(&name.as_str())));
         }
-        for (shelf, _) in &self.shelves {
+        for (shelf, _) in self.shelves() {
             names.extend(shelves::names(shelf)?);
         }
         names.sort();
@@ -220,7 +250,7 @@ impl Disk for FolderDisk {
     }
 
     fn listing_changed(&self) -> Option<Vec<SystemTime>> {
-        let folders = self.shelves.iter().map(|(shelf, _)| shelf).chain([&self.folder]);
+        let folders = self.shelves().map(|(shelf, _)| shelf).chain([&self.folder]);
         folders.map(|folder| fs::metadata(folder).ok()?.modified().ok()).collect()
     }
 
@@ -238,12 +268,30 @@ impl Disk for FolderDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        self.shelves.iter().try_for_each(|(shelf, _)| durable::sync_folder(shelf))?;
+        self.shelves().try_for_each(|(shelf, _)| durable::sync_folder(shelf))?;
         durable::sync_folder(&self.folder)
     }
 
     fn space(&self) -> io::Result<Space> {
-        shelves::space(&self.folder, &Vec::from_iter(self.shelves.iter().map(|(shelf, _)| shelf.clone())))
+        shelves::space(&self.folder, &Vec::from_iter(self.shelves_for_new_segments().map(|(shelf, _)| shelf.clone())))
+    }
+
+    fn segments_to_move(&self) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for folder in self.emptying.iter().filter(|folder| !folder.is_given_up.load(Ordering::Relaxed)) {
+            let segments = shelves::segments_in(&folder.path)?;
+            // A disk that was unplugged looks empty too, but lacks the mark.
+            if segments.is_empty() && shelves::is_emptying(&folder.path) {
+                if folder.path != self.folder {
+                    shelves::remove(&self.folder, &folder.path)?;
+                }
+                folder.is_given_up.store(true, Ordering::Relaxed);
+                shelves::end_emptying(&folder.path);
+                tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
+            }
+            names.extend(segments.into_iter().map(|(name, _)| name));
+        }
+        Ok(names)
     }
 
     fn keeps_cut_space(&self) -> bool {

@@ -8,7 +8,7 @@ use potluck_proto::stripe::DATA_LIMIT;
 use super::SegmentStore;
 use super::disk::Space;
 use super::format::Kind;
-use super::log::lock;
+use super::log::{lock, segment_number};
 use super::table::SegmentFacts;
 use crate::store::StoreError;
 
@@ -137,6 +137,22 @@ impl SegmentStore {
         let earlier = table.segments().range(..self.first).filter(|(_, facts)| !facts.keep && facts.live <= room);
         let (segment, facts) = earlier.min_by_key(|(_, facts)| facts.bytes)?;
         (facts.bytes < self.segment_bytes / 4 * 3).then_some(*segment)
+    }
+
+    /// The oldest segment that is to move to another disk, if it fits there beside the reserve.
+    pub(super) fn next_to_move(&self) -> std::io::Result<Option<u64>> {
+        let names = self.disk.segments_to_move()?;
+        if names.is_empty() {
+            return Ok(None);
+        }
+        let space = self.disk.space()?;
+        let room = space.free.saturating_sub(reserve(space.total, self.segment_bytes));
+        let active = self.log.active();
+        let table = lock(&self.table);
+        let may_move = |segment: &u64| {
+            active != Some(*segment) && table.segments().get(segment).is_some_and(|it| !it.keep && it.live <= room)
+        };
+        Ok(names.iter().filter_map(|name| segment_number(name)).filter(may_move).min())
     }
 
     /// Fails if there is no room for a put of `incoming` bytes.

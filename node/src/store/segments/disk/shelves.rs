@@ -20,6 +20,9 @@ pub const SHELF: &str = "potluck-shards";
 /// In the store's folder: segments were given up. Recovery puts a segment's name before that of this empty file.
 pub(crate) const DROPPED: &str = ".dropped";
 
+/// An empty file in a shelf, or in the store's folder: the segments there move to the other shelves.
+pub(super) const EMPTYING: &str = "emptying";
+
 /// The longest segment. So much may stay unused on each disk.
 const TAIL: u64 = 256 << 20;
 
@@ -32,6 +35,41 @@ pub(super) fn is_shelved(name: &str) -> bool {
 pub fn listed(store: &Path) -> io::Result<Vec<PathBuf>> {
     let bytes = durable::read(&store.join(LIST))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&bytes).lines().filter(|line| !line.is_empty()).map(PathBuf::from).collect())
+}
+
+/// Those of them that get new segments.
+pub(crate) fn in_use(store: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(listed(store)?.into_iter().filter(|shelf| !is_emptying(shelf)).collect())
+}
+
+pub(crate) fn is_emptying(folder: &Path) -> bool {
+    folder.join(EMPTYING).exists()
+}
+
+/// The name and the length of each segment in a shelf, or in the store's folder.
+pub(crate) fn segments_in(folder: &Path) -> io::Result<Vec<(String, u64)>> {
+    let entries: Vec<_> = fs::read_dir(folder).and_then(Iterator::collect)?;
+    let segment = |entry: &fs::DirEntry| {
+        let name = entry.file_name().into_string().ok().filter(|name| name.ends_with(".segment"))?;
+        // A running node may have removed it just now.
+        Some((name, entry.metadata().map_or(0, |metadata| metadata.len())))
+    };
+    Ok(entries.iter().filter_map(segment).collect())
+}
+
+/// Lets the segments of these folders move to the `targets`, once the store is opened again.
+pub(crate) fn begin_emptying(folders: &[PathBuf], targets: &[PathBuf]) -> io::Result<()> {
+    for mark in targets.iter().filter(|target| is_emptying(target)).map(|target| target.join(EMPTYING)) {
+        fs::remove_file(&mark).and_then(|()| durable::sync_name(&mark))?;
+    }
+    folders.iter().try_for_each(|folder| durable::replace(&folder.join(EMPTYING), &[]))
+}
+
+/// Clears a folder that is empty and no longer listed, so that it can be a shelf again.
+pub(super) fn end_emptying(folder: &Path) {
+    // An empty file or folder that stays does no harm.
+    let _ = [EMPTYING, SHELF].map(|name| fs::remove_file(folder.join(name)));
+    let _ = fs::remove_dir(folder);
 }
 
 /// The files that the store has on a shelf. [`io::ErrorKind::NotFound`] means that its disk is absent.
@@ -99,8 +137,7 @@ pub(crate) fn erase(store: &Path) -> io::Result<()> {
     for shelf in listed(store)? {
         let Ok(names) = names(&shelf) else { continue };
         names.iter().map(String::as_str).chain([SHELF]).try_for_each(|name| fs::remove_file(shelf.join(name)))?;
-        // It stays if it holds anything else.
-        let _ = fs::remove_dir(shelf);
+        end_emptying(&shelf);
     }
     Ok(())
 }
