@@ -4,5 +4,6 @@
 //! so that it can be stopped, gives its memory back, and takes nothing with it if it crashes. The rules are in
 //! [`potluck_engine::nightly`].
 
+mod hung_shares;
 pub(crate) mod resident;
 mod worker;

@@ -221,8 +221,19 @@ case_a_full_disk_leaves_the_last_state() {
     ends 8 potluck status
     says 'copy .*last try failed'
     brings before --from disk/c
-    mount -o remount,size=64m disk
+    ends 1 potluck copy disk/c --free
+    says 'too small for the vault'
+    brings before --from disk/c
+    mount -o remount,size=14m disk
     potluck copy disk/c
+    brings f --from disk/c
+    rm f/film*
+    head -c 8M /dev/urandom >f/new
+    potluck backup -q f
+    potluck forget --keep-last 1 --prune
+    ends 1 potluck copy disk/c
+    says 'is full.*--free'
+    potluck copy disk/c --free
     brings f --from disk/c
 }
 

@@ -42,4 +42,4 @@ pub use self::secrets::{Secret, Secrets};
 pub use self::unlisted::Unlisted;
 pub use self::upload::{OpenStream, check_quota, report_stall};
 #[doc(hidden)]
-pub use crate::{disks::is_on_hung_disk, known_paths::PathKind};
+pub use crate::known_paths::PathKind;

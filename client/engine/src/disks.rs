@@ -1,24 +1,19 @@
-//! Says what kind of disk is mounted at a path, and whether it answers.
+//! Says which disk a path lies on, what kind of disk that is, and whether it answers.
 //!
-//! It goes by Linux's mount table. On other systems each disk counts as a local one.
+//! `probe` asks a disk that may hang. `known` remembers the disks of a computer's folders, and finds them again.
+
+mod known;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, mpsc};
-use std::time::{Duration, Instant};
 
-use potluck_proto::sync::Mutex;
+pub(crate) use self::known::{FolderOnDisk, KnownDisks};
+pub use self::probe::ask_within;
+use crate::os::{Volume, volumes};
 
-use crate::os::mount_table::{self, Mount};
-
-/// How long a share may take to answer. A NAS needs half of this to wake its disks.
-const DEADLINE: Duration = Duration::from_secs(60);
-
-/// An answer holds for so long, as a list may name thousands of files on one share.
-const FRESH: Duration = Duration::from_secs(10);
-
-const NETWORK: [&str; 6] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph"];
+const NETWORK: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "smbfs", "afpfs", "webdav"];
 
 /// How FUSE programs name themselves, as a mount's subtype or its source.
 const CLOUDS: [&str; 9] =
@@ -27,11 +22,16 @@ const CLOUDS: [&str; 9] =
 /// eCryptfs is not among these. It carries whole homes and a NAS's shares, which are what a member wants to keep.
 const DECRYPTING: [&str; 5] = ["gocryptfs", "encfs", "cryfs", "securefs", "fuse-nio-adapter"];
 
+/// Most links that are followed in one path.
+const LINKS: usize = 40;
+
 /// What stands behind a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskKind {
-    /// A device of this computer.
-    Local,
+    /// A device that stays with this computer.
+    Fixed,
+    /// A device that is plugged in.
+    Removable,
     /// Another machine or a program serves it, and may stop answering.
     Served,
     /// Reading a file downloads it.
@@ -41,16 +41,21 @@ pub(crate) enum DiskKind {
 }
 
 impl DiskKind {
-    fn of(mount: &Mount) -> Self {
-        let file_system = mount.file_system.as_str();
-        let program = file_system.strip_prefix("fuse.").or((file_system == "fuse").then_some(&mount.source));
-        match program {
+    fn of(volume: &Volume) -> Self {
+        let file_system = volume.file_system.as_str();
+        let by_source = volume.source.split('@').next().filter(|_| ["fuse", "macfuse"].contains(&file_system));
+        match file_system.strip_prefix("fuse.").or(by_source) {
             Some(program) if CLOUDS.contains(&program) => Self::Cloud,
             Some(program) if DECRYPTING.contains(&program) => Self::Decrypted,
             Some(_) => Self::Served,
             None if NETWORK.contains(&file_system) => Self::Served,
-            None => Self::Local,
+            None if volume.is_removable => Self::Removable,
+            None => Self::Fixed,
         }
+    }
+
+    pub(crate) fn is_device(self) -> bool {
+        matches!(self, Self::Fixed | Self::Removable)
     }
 
     /// Whether a new set-up enters it only if the member names it.
@@ -59,88 +64,103 @@ impl DiskKind {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Answer {
-    Given(Instant),
-    /// The mount is not asked again until it has answered: each question would cost the deadline, and a thread.
-    Overdue,
-}
-
-/// By mount point.
-static ANSWERS: LazyLock<Mutex<BTreeMap<PathBuf, Answer>>> = LazyLock::new(Mutex::default);
-
-/// Whether the disk of a path does not answer, so that touching the path would hang.
-#[must_use]
-pub fn is_on_hung_disk(path: &Path) -> bool {
-    std::path::absolute(path).is_ok_and(|path| MountedDisks::now().check_answers(&path).is_err())
-}
-
 /// The mounts at one moment, apart from those of vaults.
 #[derive(Debug, Default)]
-pub(crate) struct MountedDisks {
-    kinds: BTreeMap<PathBuf, DiskKind>,
+pub struct MountedDisks {
+    volumes: BTreeMap<PathBuf, (DiskKind, Volume)>,
 }
 
 impl MountedDisks {
-    pub(crate) fn now() -> Self {
-        let mounts = mount_table::all().into_iter().filter(|mount| !mount.is_vault);
+    #[must_use]
+    pub fn now() -> Self {
         // The last mount at a path hides the earlier ones.
-        Self { kinds: mounts.map(|mount| (mount.path.clone(), DiskKind::of(&mount))).collect() }
+        Self { volumes: volumes::all().into_iter().map(|it| (it.path.clone(), (DiskKind::of(&it), it))).collect() }
+    }
+
+    pub(crate) fn mount_points(&self) -> impl Iterator<Item = &PathBuf> + Clone {
+        self.volumes.keys()
     }
 
     /// The kind of what is mounted at this very path.
     pub(crate) fn kind_at(&self, path: &Path) -> Option<DiskKind> {
-        self.kinds.get(path).copied()
+        self.volumes.get(path).map(|(kind, _)| *kind)
     }
 
     /// The kind of the disk that an absolute path lies on.
     pub(crate) fn kind_around(&self, path: &Path) -> Option<DiskKind> {
-        self.mount_of(path).map(|(_, kind)| *kind)
+        path.ancestors().find_map(|above| self.kind_at(above))
     }
 
-    fn mount_of(&self, path: &Path) -> Option<(&PathBuf, &DiskKind)> {
-        path.ancestors().find_map(|above| self.kinds.get_key_value(above))
+    /// What the disk at this mount point is known by, wherever it is mounted.
+    pub(crate) fn identity_at(&self, point: &Path) -> Option<String> {
+        let (kind, volume) = self.volumes.get(point)?;
+        let whole = match kind.is_device() {
+            true => volumes::identity(volume),
+            // A share's source names its server.
+            false => Some(volume.source.clone()).filter(|source| source.contains([':', '/'])),
+        };
+        Some(whole? + &volume.subfolder)
     }
 
     /// Where the disk of an absolute path is mounted, unless the `other` path lies on it too.
     pub(crate) fn separate_mount(&self, path: &Path, other: &Path) -> Option<PathBuf> {
-        self.mount_of(path).map(|(point, _)| point.clone()).filter(|point| !other.starts_with(point))
+        let point = path.ancestors().find(|above| self.volumes.contains_key(*above))?;
+        (!other.starts_with(point)).then(|| point.into())
     }
 
     /// The mounts that need choosing.
     pub(crate) fn to_choose(&self) -> impl Iterator<Item = &Path> {
-        self.kinds.iter().filter(|(_, kind)| kind.needs_choosing()).map(|(path, _)| path.as_path())
+        self.volumes.iter().filter(|(_, (kind, _))| kind.needs_choosing()).map(|(path, _)| path.as_path())
     }
 
-    /// Fails with [`io::ErrorKind::TimedOut`] if the disk of an absolute path hangs. An error is an answer too.
-    pub(crate) fn check_answers(&self, path: &Path) -> io::Result<()> {
-        self.ask(path, DEADLINE, mount_table::ask_server)
+    fn served(&self) -> impl Iterator<Item = &Path> {
+        self.volumes.iter().filter(|(_, (kind, _))| !kind.is_device()).map(|(path, _)| path.as_path())
     }
 
-    fn ask(&self, path: &Path, deadline: Duration, question: fn(&Path)) -> io::Result<()> {
-        let nearest = self.mount_of(path);
-        let Some((point, DiskKind::Served | DiskKind::Cloud | DiskKind::Decrypted)) = nearest else { return Ok(()) };
-        let mut answers = ANSWERS.lock();
-        answers.retain(|_, answer| !matches!(answer, Answer::Given(at) if at.elapsed() >= FRESH));
-        if !answers.contains_key(point) {
-            drop(answers);
-            let (sender, has_answered) = mpsc::channel();
-            let asked = point.clone();
-            std::thread::Builder::new().spawn(move || {
-                question(&asked);
-                ANSWERS.lock().insert(asked, Answer::Given(Instant::now()));
-                sender.send(())
-            })?;
-            if has_answered.recv_timeout(deadline).is_ok() {
-                return Ok(());
-            }
-            answers = ANSWERS.lock();
+    /// The mounts in or around these folders that do not answer. It blocks for a minute for each new one.
+    #[must_use]
+    pub fn hung(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
+        let is_used = |point: &&Path| folders.iter().any(|it| it.starts_with(point) || point.starts_with(it));
+        self.served().filter(is_used).filter(|point| !probe::answers(point)).map(PathBuf::from).collect()
+    }
+
+    /// If touching a path would hang, this returns where it leads.
+    #[must_use]
+    pub fn hung_target(&self, path: &Path) -> Option<PathBuf> {
+        self.served().next()?;
+        let mut path = std::path::absolute(path).ok()?;
+        for _ in 0..LINKS {
+            let mut names = path.components();
+            let mut reached = PathBuf::new();
+            path = loop {
+                match names.next()? {
+                    std::path::Component::ParentDir => _ = reached.pop(),
+                    name => reached.push(name),
+                }
+                if self.check_answers(&reached).is_err() {
+                    return Some(reached.components().chain(names).collect());
+                }
+                if let Ok(target) = reached.read_link() {
+                    break reached.with_file_name("").join(target).join(names);
+                }
+            };
         }
-        match answers.entry(point.clone()).or_insert(Answer::Overdue) {
-            Answer::Given(_) => Ok(()),
-            Answer::Overdue => Err(io::Error::new(io::ErrorKind::TimedOut, "its disk or server does not answer")),
+        None
+    }
+
+    /// Fails if a disk is mounted at this very path, and hangs.
+    pub(crate) fn check_answers(&self, point: &Path) -> io::Result<()> {
+        if self.kind_at(point).is_none_or(DiskKind::is_device) || probe::answers(point) {
+            Ok(())
+        } else {
+            Err(silence())
         }
     }
+}
+
+/// The error for a disk that hangs.
+pub(crate) fn silence() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "its disk or server does not answer")
 }
 
 #[cfg(test)]
@@ -149,30 +169,18 @@ mod tests {
 
     #[test]
     fn a_mount_is_known_by_its_type_or_its_program() {
-        for (about, kind) in [
-            ("fuseblk /dev/sdb1", DiskKind::Local),
-            ("ecryptfs /volume1/@photo@", DiskKind::Local),
-            ("cifs //nas/photo", DiskKind::Served),
-            ("fuse.sshfs rclone", DiskKind::Served),
-            ("fuse.rclone drive:", DiskKind::Cloud),
-            ("fuse pCloud.fs", DiskKind::Cloud),
-            ("fuse.gocryptfs /srv/.safe", DiskKind::Decrypted),
+        for (file_system, source, kind) in [
+            ("fuseblk", "/dev/sdb1", DiskKind::Fixed),
+            ("ecryptfs", "/volume1/@photo@", DiskKind::Fixed),
+            ("cifs", "//nas/photo", DiskKind::Served),
+            ("fuse.sshfs", "rclone", DiskKind::Served),
+            ("fuse.rclone", "drive:", DiskKind::Cloud),
+            ("fuse", "pCloud.fs", DiskKind::Cloud),
+            ("fuse.gocryptfs", "/srv/.safe", DiskKind::Decrypted),
+            ("macfuse", "encfs@macfuse0", DiskKind::Decrypted),
         ] {
-            let mount = mount_table::parse(format!("2 1 0:5 / /mnt rw - {about} rw").as_bytes()).unwrap();
-            assert_eq!(DiskKind::of(&mount), kind, "{about}");
+            let volume = Volume { file_system: file_system.into(), source: source.into(), ..Volume::default() };
+            assert_eq!(DiskKind::of(&volume), kind, "{volume:?}");
         }
-    }
-
-    #[test]
-    fn a_hung_share_is_waited_for_once_and_a_local_disk_never() {
-        let kinds = [("/", DiskKind::Local), ("/hung", DiskKind::Served), ("/sound", DiskKind::Served)];
-        let disks = MountedDisks { kinds: kinds.map(|(path, kind)| (path.into(), kind)).into() };
-        let hangs = |_: &Path| loop {
-            std::thread::park();
-        };
-        assert!(disks.ask(Path::new("/srv"), Duration::ZERO, hangs).is_ok());
-        assert!(disks.ask(Path::new("/hung/a"), Duration::ZERO, hangs).is_err());
-        assert!(disks.ask(Path::new("/hung"), DEADLINE, |_| ()).is_err());
-        assert!(disks.ask(Path::new("/sound"), DEADLINE, |_| ()).is_ok());
     }
 }

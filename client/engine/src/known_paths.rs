@@ -77,6 +77,9 @@ pub(crate) const SHELVES: [&str; 11] = [
     "Library/Containers",
 ];
 
+/// A folder of this name works only in one piece, wherever it lies.
+pub(crate) const REPOSITORY: &str = ".git";
+
 /// What starts programs from a home, apart from the names with a dot.
 pub(crate) const SETTINGS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 
@@ -162,12 +165,26 @@ pub(crate) fn comes_and_goes(key: &[u8], kept: &[u8]) -> bool {
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
 }
 
+fn has_ending(path: &[u8], endings: &str) -> bool {
+    let ending = path.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
+    endings.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// Whether a photo program keeps the tags of a picture in this file.
+pub(crate) fn is_sidecar(path: &[u8]) -> bool {
+    has_ending(path, "xmp aae pp3 dop")
+}
+
+/// Whether this is a picture whose tags `loss_rule` can tell from its pixels.
+pub(crate) fn is_picture(path: &[u8]) -> bool {
+    has_ending(path, "jpg jpeg png")
+}
+
 /// Whether a relative path is that of a member's photo, film or document.
 pub(crate) fn is_precious(inside: &[u8]) -> bool {
-    let ending = inside.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
     let is_of_programs =
         inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
-    !is_of_programs && PRECIOUS_ENDINGS.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
+    !is_of_programs && has_ending(inside, PRECIOUS_ENDINGS)
 }
 
 #[cfg(test)]

@@ -28,13 +28,15 @@ pub mod computers;
 pub mod copy;
 #[doc(hidden)]
 pub mod dates;
-mod disks;
+#[doc(hidden)]
+pub mod disks;
 mod exit;
 #[doc(hidden)]
 pub mod health;
 #[doc(hidden)]
 pub mod human;
 mod known_paths;
+mod loss_rule;
 mod lru;
 #[doc(hidden)]
 pub mod nightly;

@@ -13,11 +13,12 @@ pub mod windows_names;
 use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io;
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
 pub use self::system::names;
-pub(crate) use self::system::{files, metadata, process, xattrs};
+pub(crate) use self::system::{files, metadata, process, volumes, xattrs};
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(windows)]
@@ -83,4 +84,16 @@ pub(crate) struct Xattrs {
     pub(crate) kept: Vec<(Bytes, Bytes)>,
     /// The names that were not kept, each with the reason.
     pub(crate) lacking: Vec<(Bytes, io::Error)>,
+}
+
+/// A mounted file system, as `volumes::all` lists it without touching it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Volume {
+    pub(crate) path: PathBuf,
+    /// Such as `ext4` or `fuse.rclone`.
+    pub(crate) file_system: String,
+    pub(crate) source: String,
+    /// The folder of the file system that is mounted, unless that is its top.
+    pub(crate) subfolder: String,
+    pub(crate) is_removable: bool,
 }

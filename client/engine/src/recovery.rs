@@ -4,6 +4,7 @@
 //! carries it on, and makes no backup. It ends by comparing this computer with the backup. What is missing then is a
 //! gap, which each nightly run tries to fill. It overwrites nothing of the member's. Layout: FORMAT.md, "Recovery".
 
+mod absent_disks;
 mod attempt;
 mod comparison;
 mod computers;
@@ -25,6 +26,8 @@ use futures_util::future::BoxFuture;
 use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::absent_disks::AbsentFolder;
 use self::attempt::Attempt;
 pub use self::computers::{LostComputer, setup_here};
 use self::disks::Disks;
@@ -197,6 +200,7 @@ impl Recovery {
         self.handover.take_if(|_| plan.is_stolen);
         self.provisional_ms.take_if(|_| plan.is_final() && self.handover.is_none());
         if self.plan.brings_the_same_as(&plan) {
+            self.plan.absent = plan.absent;
             return;
         }
         if plan.is_final() {
@@ -224,6 +228,7 @@ impl Recovery {
         if let Some(lost) = lost.filter(|_| !self.plan.is_chosen) {
             let places = &self.plan.places;
             let mut plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
+            plan.spare_as(&self.plan);
             // After a large loss the newer backup may be scrambled. So the older one comes in full, and stays.
             let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
             if is_suspect && self.ended_ms.is_none() {
@@ -232,7 +237,8 @@ impl Recovery {
             if is_suspect {
                 plan.notes.push("The files from before stay here, and their newer versions are put aside.".into());
             }
-            let new = Vec::from_iter(lost.main().snapshot.paths.iter().filter(|path| !self.plan.covers(path)));
+            let paths = lost.main().snapshot.paths.iter();
+            let new = Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.spares(path)));
             if self.ended_ms.is_some() {
                 self.progress.aside_before.get_or_insert(self.tally.put_aside);
             }

@@ -13,6 +13,7 @@ use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
 use tokio::task::JoinHandle;
 
+use super::hung_shares::HungShares;
 use super::worker::{Worker, WorkerExit};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::{Activity, Report};
@@ -121,6 +122,7 @@ struct Keeper {
     look: Worker,
     copy: Worker,
     gateway: Worker,
+    hung_shares: HungShares,
     /// A person has asked for the work, during the pause with this end. Only another pause stops it.
     asked_during: Option<u64>,
     /// A share may hang, so another thread searches for the copies' disks, and only one at a time.
@@ -142,6 +144,7 @@ impl Keeper {
             look: Worker::new("look", LOOK_DEADLINE, LOOK_REST),
             copy: Worker::new("copy", COPY_DEADLINE, COPY_REST),
             gateway: Worker::new("serve", Duration::MAX, GATEWAY_REST),
+            hung_shares: HungShares::default(),
             asked_during: None,
             disk_search: None,
             disk_search_ms: 0,
@@ -155,7 +158,14 @@ impl Keeper {
         self.look.reap().await;
         self.copy.reap().await;
         if let Some(exit) = self.work.reap().await {
+            if !exit.was_stopped {
+                self.hung_shares.forget();
+            }
             self.work.is_resting = !self.note_exit(exit);
+        }
+        if self.hung_shares.hold_up(&self.vault, self.work.standstill()) {
+            tracing::warn!("a share has stopped answering: the backup starts again without it");
+            self.work.stop(HASTE);
         }
         self.settings = match Settings::read(&self.vault) {
             Ok(settings) => settings.filter(|it| it.enabled),

@@ -97,6 +97,12 @@ impl Worker {
         self.heard.lock().progress.clone()
     }
 
+    /// For how long its progress has stood still.
+    pub(super) fn standstill(&self) -> Duration {
+        let heard = self.heard.lock();
+        heard.moved.filter(|_| self.runs()).map_or(Duration::ZERO, |at| running_time() - at)
+    }
+
     /// Lets it store what it has read, for at most so long.
     pub(super) fn stop(&mut self, grace: Duration) {
         let Some(process) = &mut self.process else { return };

@@ -155,8 +155,8 @@ fn remedy(kind: GapKind) -> &'static str {
              system with --read-from. The manual's page 'Files in use' has a profile for each"
         }
         GapKind::Damaged => {
-            "rename the file, get the sound version with 'potluck restore latest PATH --target /', and have the disk \
-             checked. If the file is right as it is, accept the gap: the next backup stores it"
+            "put the sound version back on your page, or get it with 'potluck restore latest PATH --target FOLDER'. \
+             Have the disk checked. If the file is right as it is, accept the gap: the next backup stores it"
         }
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",

@@ -96,6 +96,7 @@ impl Listener for Context<'_> {
             Notice::LinkLeadsOut { link, target } => tell_of_link(screen, link, target),
             Notice::MountLeftOut(point) => tell_of_mount(screen, &human::path(point)),
             Notice::TrashLeftOut { bytes } => tell_of_saving(screen, bytes),
+            Notice::DiskAdded { moves } => tell_of_disk(screen, moves),
             Notice::KeepsTrash { profile } => offer_known_paths(screen, &human::path(profile)),
             Notice::SecondVault(name) => screen.warn(format!(
                 "{name} has backups in this cluster already, and gets a second, empty vault with new words now. The \
@@ -197,6 +198,13 @@ fn tell_of_saving(screen: &Screen, bytes: u64) {
     let _ = screen.remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)));
 }
 
+fn tell_of_disk(screen: &Screen, moves: bool) {
+    let _ = screen.remark(match moves {
+        true => "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it.",
+        false => "New shards go to that disk. To move the older ones there too, repeat this command with --move.",
+    });
+}
+
 fn tell_of_mount(screen: &Screen, point: &str) {
     screen.note(format!(
         "{point} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: \
@@ -207,7 +215,7 @@ fn tell_of_mount(screen: &Screen, point: &str) {
 fn offer_known_paths(screen: &Screen, profile: &str) {
     let kinds = PathKind::LEFT_OUT_BY_DEFAULT.map(PathKind::name);
     screen.note(format!(
-        "your backup also keeps the trash, some caches and mounted clouds. To leave those out, write this under \
-         [backup] in {profile}: exclude-kind = {kinds:?}"
+        "your backup also keeps the trash, some caches and mounted clouds. To leave those out, tick them under \
+         Settings on your page, or write this under [backup] in {profile}: exclude-kind = {kinds:?}"
     ));
 }

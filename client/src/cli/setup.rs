@@ -66,6 +66,9 @@ pub(super) struct Setup {
     /// Give the space on the disk of this folder; may be repeated. Default: on the system's disk
     #[arg(long, value_name = "DIR")]
     disk: Vec<PathBuf>,
+    /// Also move all that this machine keeps for the others to that disk, in the background
+    #[arg(long = "move", requires = "disk")]
+    moves: bool,
     /// A folder to back up every night; may be repeated. Default: your home folder
     #[arg(long, value_name = "DIR")]
     folder: Vec<PathBuf>,
@@ -243,6 +246,7 @@ impl Setup {
             asks: !self.yes,
             space: self.space,
             disks: self.disk.clone(),
+            moves: self.moves,
             folders: (self.no_folders || !self.folder.is_empty()).then(|| self.folder.clone()),
             time: self.time,
             settings: settings.into_iter().filter_map(|(flag, value)| Some((flag, value.clone()?))).collect(),

@@ -1,12 +1,11 @@
 //! The copies that the agent keeps up to date: choosing one, when one is due, and how each stands.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
+use potluck_engine::disks::ask_within;
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
 use serde_json::{Value, json};
@@ -51,26 +50,20 @@ pub(crate) fn choose(
     Ok(copy)
 }
 
-/// Whether a copy's disk is there and answers. A share may hang, so each path has at most one thread that looks.
-/// The disk with the id `unless` does not count.
+/// Whether a copy's disk is there and answers. The disk with the id `unless` does not count.
 fn is_there(path: &Path, unless: Option<u64>) -> bool {
-    static LOOKING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    let looking = || LOOKING.lock().unwrap_or_else(PoisonError::into_inner);
-    let (path, (tell, told)) = (path.to_owned(), mpsc::channel());
-    if !looking().insert(path.clone()) {
-        return false;
-    }
-    std::thread::spawn(move || {
-        let is_absent = (unless.is_some() && CopyFolder::disk_id(&path) == unless)
-            || matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
-        looking().remove(&path);
-        tell.send(!is_absent)
-    });
-    told.recv_timeout(LOOK_DEADLINE).unwrap_or(false)
+    let is_absent = move |path: &Path| {
+        (unless.is_some() && CopyFolder::disk_id(path) == unless)
+            || matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
+    };
+    ask_within(path, LOOK_DEADLINE, is_absent) == Some(false)
 }
 
 /// Those that should be updated, and whose disks are there. It blocks.
 pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
+    if let Err(error) = Copies::follow_disks(vault) {
+        tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
+    }
     let mut all = Copies::of(vault).all;
     let backup_ms = (!all.is_empty()).then(|| Journal::read(vault).succeeded_ms).flatten();
     all.retain(|path, kept| match kept.is_due(backup_ms, now_ms) {

@@ -50,6 +50,8 @@ pub(crate) enum Notice<'a> {
     MountLeftOut(&'a Path),
     /// A new set-up leaves out at least so much trash and caches.
     TrashLeftOut { bytes: u64 },
+    /// The node has a further disk, to which it perhaps `moves` its shards.
+    DiskAdded { moves: bool },
     /// This profile leaves out no known paths.
     KeepsTrash { profile: &'a Path },
     /// The member of this name has a vault already, and gets another.

@@ -44,6 +44,8 @@ pub(crate) struct JoinOptions {
     pub(crate) space: ByteSize,
     /// Folders on further disks for the shards.
     pub(crate) disks: Vec<PathBuf>,
+    /// All shards move to those disks.
+    pub(crate) moves: bool,
     /// Further settings of the node, by the names of its flags.
     pub(crate) settings: Vec<(&'static str, String)>,
     /// What is backed up every night. With none, the nightly backup ends.
@@ -338,7 +340,7 @@ impl<'a> Join<'a> {
     /// Makes the node or changes its settings, and waits until it runs. `None` if the machine is to have none.
     pub(crate) fn start_node(
         &self,
-        JoinOptions { space, settings, disks, .. }: &JoinOptions,
+        JoinOptions { space, settings, disks, moves, .. }: &JoinOptions,
     ) -> Result<Option<About>, MachineError> {
         if self.about.is_none() && space.0 == 0 {
             return Ok(None);
@@ -349,7 +351,7 @@ impl<'a> Join<'a> {
         let mut doors: Vec<String> = named.map(ToString::to_string).collect();
         self.node.prepare(disks)?;
         // A token works only once.
-        self.node.add_disks(disks, true)?;
+        self.node.add_disks(disks, *moves, true)?;
         match (&self.about, &self.admission) {
             (Some(about), admission) => {
                 // A member is given a token once more when it has lost the others.
@@ -367,10 +369,13 @@ impl<'a> Join<'a> {
             }
             (None, _) => self.node.run("init", &flags, "")?,
         };
-        self.node.add_disks(disks, false)?;
+        self.node.add_disks(disks, *moves, false)?;
         let is_same = settings.is_empty() && disks.is_empty();
         let runs_so = |about: &About| is_same && about.capacity == Some(space.0) && about.members.is_some();
         let about = self.node.start(!self.about.as_ref().is_some_and(runs_so), &doors)?;
+        if self.about.is_some() && !disks.is_empty() {
+            self.host.listener.tell(Notice::DiskAdded { moves: *moves });
+        }
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
             self.host.listener.tell(Notice::CutOff { data: self.node.data() });
         } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| 2 * up <= all) {

@@ -275,9 +275,9 @@ impl<'a> OwnNode<'a> {
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
-    /// Gives the node further disks, or in a `dry_run` only fails if that would.
-    pub(super) fn add_disks(&self, disks: &[PathBuf], dry_run: bool) -> Result<(), MachineError> {
-        let flags = disks.iter().map(|disk| format!("--add={}", disk.display()));
+    /// Gives the node further disks, to which it also `moves` its shards. A `dry_run` only fails if that would.
+    pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), MachineError> {
+        let flags = disks.iter().map(|disk| format!("--add={}", disk.display())).chain(moves.then(|| "--move".into()));
         let flags = Vec::from_iter(flags.chain(dry_run.then(|| "--dry-run".into())));
         if disks.is_empty() { Ok(()) } else { self.run("disks", &flags, "").map(drop) }
     }

@@ -71,6 +71,8 @@ pub(crate) struct Wishes {
     pub(crate) asks: bool,
     pub(crate) space: Option<ByteSize>,
     pub(crate) disks: Vec<PathBuf>,
+    /// All shards move to those disks.
+    pub(crate) moves: bool,
     pub(crate) folders: Option<Vec<PathBuf>>,
     pub(crate) time: Option<(u8, u8)>,
     /// Settings of the node, by the names of its flags.
@@ -344,7 +346,18 @@ fn choose<G: Guide>(
     settings.extend(answers.name.clone().map(|name| ("zone", name)));
     settings.extend(door::port_mapping(asker, join, wishes)?);
     let (time, secrets) = (wishes.time, [&wishes.secrets[..], &skipped].concat());
-    Ok(JoinOptions { space, disks, settings, folders, time, passphrase, locking, secrets, awaits_friend })
+    Ok(JoinOptions {
+        space,
+        disks,
+        moves: wishes.moves,
+        settings,
+        folders,
+        time,
+        passphrase,
+        locking,
+        secrets,
+        awaits_friend,
+    })
 }
 
 /// A person's name, as the other members see it.

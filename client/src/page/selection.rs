@@ -20,6 +20,8 @@ pub(super) struct Selection {
     /// Paths below them that are left out.
     skipped: Vec<String>,
     patterns: Vec<String>,
+    /// The kinds of known paths that are left out. `None` changes nothing.
+    kinds: Option<Vec<String>>,
     /// Empty for no limit.
     upload: String,
     download: String,
@@ -71,6 +73,7 @@ impl Selection {
             folders: shown(profile.paths("paths")?),
             skipped: shown(profile.paths("exclude-path")?),
             patterns: backup.all("exclude", str::parse)?,
+            kinds: Some(backup.all("exclude-kind", |kind| kind.parse().map(PathKind::name).map(String::from))?),
             upload: backup.one("limit-upload", str::parse)?.unwrap_or_default(),
             download: backup.one("limit-download", str::parse)?.unwrap_or_default(),
         })
@@ -95,6 +98,10 @@ impl Selection {
         profile.set_paths("exclude-path", &all_on_disk(&self.skipped))?;
         profile.leave_out(&[os::caches(), vec![vault.path().with_file_name("")]].concat(), &all_on_disk(&added))?;
         profile.set_list("exclude", self.patterns)?;
+        if let Some(kinds) = self.kinds {
+            profile.set_list("exclude-kind", kinds)?;
+            profile.backup()?.all("exclude-kind", str::parse::<PathKind>)?;
+        }
         for (key, speed) in [("limit-upload", self.upload.trim()), ("limit-download", self.download.trim())] {
             if !speed.is_empty() {
                 speed_limit(speed).map_err(anyhow::Error::msg).context("a speed cannot be taken")?;

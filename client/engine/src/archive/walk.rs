@@ -208,7 +208,6 @@ impl<'a> Walk<'a> {
         let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
         if let Rules::Backup(filter) = self.rules
             && next.key.ends_with(b"/")
-            && filter.disks.kind_at(&next.path).is_some()
         {
             filter.disks.check_answers(&next.path)?;
         }

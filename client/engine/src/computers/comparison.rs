@@ -7,6 +7,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use crate::known_paths::{comes_and_goes, is_precious};
+use crate::loss_rule::{Loss, RewrittenPictures, is_ignored};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
@@ -17,12 +18,6 @@ use crate::vault::tree::Difference;
 /// Most chunks of a file that are compared, and most changed files that are remembered.
 const CHUNKS: usize = 4096;
 const FILES: usize = 500_000;
-
-/// A quarter of a folder's files is a large loss from this number on. Below it, more than half of them is.
-const FEW: u64 = 10;
-
-/// So many photos, films and documents are a large loss in a folder of any size.
-const PRECIOUS: u64 = 100;
 
 async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
     let (mut pieces, mut ids) = (Pieces::whole(entry), HashSet::new());
@@ -51,24 +46,6 @@ pub(crate) async fn has_vanished(
             let (old, new) = (chunks(older, old).await?, chunks(newer, new).await?);
             Ok(2 * old.intersection(&new).count() <= old.len())
         }
-    }
-}
-
-/// What one kept folder has lost.
-#[derive(Debug, Clone, Copy, Default)]
-struct Loss {
-    files: u64,
-    precious: u64,
-    /// The files that two backups in a row had, and the deleted ones among them.
-    settled: u64,
-    deleted: u64,
-}
-
-impl Loss {
-    /// `had` is the number of the folder's files before. One rewritten file is an edit, however small the folder is.
-    fn is_large(self, had: u64) -> bool {
-        let is_most = 2 * self.settled > had && (self.settled > 1 || self.deleted > 0);
-        self.precious >= PRECIOUS || (self.files >= FEW && 4 * self.files >= had) || is_most
     }
 }
 
@@ -102,16 +79,13 @@ pub(super) async fn large_loss(
     folders: &[Bytes],
 ) -> Result<u64, SessionError> {
     let folders = Vec::from_iter(folders.iter().flat_map(path::dir));
-    let content = |entry: &Entry| {
-        let mut hasher = DefaultHasher::new();
-        session.content_id(entry).hash(&mut hasher);
-        hasher.finish()
-    };
+    let content = |entry: &Entry| content_hash(session, entry);
     let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
+    let mut pictures = vec![RewrittenPictures::default(); folders.len()];
     while let Some(difference) = differences.next().await?.filter(|_| lost.len() < FILES) {
         let Difference { key, left, right } = &difference;
         let folder = folders.iter().position(|folder| key.starts_with(folder));
-        if comes_and_goes(key, folder.map_or(&[], |at| &folders[at])) {
+        if is_ignored(&difference, folder.map_or(&[], |at| &folders[at])) {
             continue;
         }
         let is_new =
@@ -133,21 +107,27 @@ pub(super) async fn large_loss(
         let is_settled = earlier.as_ref().is_some_and(|earlier| session.same_content(earlier, old));
         if right.is_none() || is_settled || earlier.is_none() {
             let flags = [is_precious(&key[folders[folder].len()..]), is_settled, is_settled && right.is_none()];
-            lost.push((content(old), folder, flags));
+            let may_be_tagged = right.as_ref().is_some_and(|new| pictures[folder].add(key, old, new));
+            lost.push((content(old), folder, flags, may_be_tagged));
         }
     }
-    let mut losses = vec![Loss::default(); folders.len()];
-    for (content, folder, flags) in lost {
+    // Each folder's loss with the rewritten pictures, and without them.
+    let mut losses = vec![[Loss::default(); 2]; folders.len()];
+    for (content, folder, flags, may_be_tagged) in lost {
         if let Some(count @ 1..) = arrived.get_mut(&content) {
             *count -= 1;
             continue;
         }
-        let Loss { files, precious, settled, deleted } = &mut losses[folder];
-        *files += 1;
-        [precious, settled, deleted].into_iter().zip(flags).for_each(|(count, is)| *count += u64::from(is));
+        for Loss { files, precious, settled, deleted } in &mut losses[folder][..if may_be_tagged { 1 } else { 2 }] {
+            *files += 1;
+            [precious, settled, deleted].into_iter().zip(flags).for_each(|(count, is)| *count += u64::from(is));
+        }
     }
     let mut files = 0;
-    for (folder, loss) in folders.into_iter().zip(losses).filter(|(_, loss)| loss.files > 0) {
+    for ((folder, [mut loss, without_pictures]), pictures) in folders.into_iter().zip(losses).zip(pictures) {
+        if loss.files == 0 {
+            continue;
+        }
         // Counting on would not change the answer.
         let (mut scan, mut had) = (older.scan(folder.clone()), 0);
         while had <= 4 * loss.files
@@ -155,22 +135,41 @@ pub(super) async fn large_loss(
         {
             had += u64::from(entry.kind != Kind::Dir && !comes_and_goes(&key, &folder));
         }
+        if loss.is_large(had) && Box::pin(pictures.are_tagged(older, newer)).await? {
+            loss = without_pictures;
+        }
         files += if loss.is_large(had) { loss.files } else { 0 };
     }
     Ok(files)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn content_hash(session: &Session, entry: &Entry) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    session.content_id(entry).hash(&mut hasher);
+    hasher.finish()
+}
 
-    #[test]
-    fn a_loss_is_large_by_its_share_or_by_its_photos() {
-        let deleted = |files| Loss { files, precious: 0, settled: files, deleted: files };
-        assert!(deleted(10).is_large(40) && deleted(2).is_large(3) && deleted(1).is_large(1));
-        assert!(!deleted(10).is_large(41) && !deleted(2).is_large(4) && !deleted(5000).is_large(200_000));
-        assert!(!Loss { deleted: 0, ..deleted(1) }.is_large(1), "the only file was edited");
-        assert!(Loss { precious: 400, ..deleted(400) }.is_large(200_000));
-        assert!(is_precious(b"Photos/A.JPG") && !is_precious(b".thumbnails/a.png") && !is_precious(b"src/main.rs"));
+/// The same for a folder that has another key in the `newer` backup. It goes by contents alone.
+pub(super) async fn large_loss_in_move(
+    session: &Session,
+    (older, old_key): (&Reader, Bytes),
+    (newer, new_key): (&Reader, Bytes),
+) -> Result<u64, SessionError> {
+    let mut unseen = HashMap::new();
+    let mut scan = older.scan(old_key.clone());
+    while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < FILES) {
+        if entry.kind != Kind::Dir && !comes_and_goes(&key, &old_key) {
+            unseen.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
+        }
     }
+    let had = unseen.len() as u64;
+    let mut scan = newer.scan(new_key.clone());
+    while let Some((key, entry)) = scan.next().await? {
+        if !comes_and_goes(&key, &new_key) {
+            unseen.remove(&content_hash(session, &entry));
+        }
+    }
+    let precious = unseen.values().filter(|is_precious| **is_precious).count() as u64;
+    let loss = Loss { files: unseen.len() as u64, precious, ..Loss::default() };
+    Ok(if loss.is_large(had) { loss.files } else { 0 })
 }

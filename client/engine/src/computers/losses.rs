@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
-use super::comparison::{StandIns, large_loss};
-use super::facts::signer_of;
+use super::comparison::{StandIns, large_loss, large_loss_in_move};
+use super::facts::{setup_in, signer_of};
 use super::notes::{LargeLoss, Notes};
 use super::{DAY_MS, VANISHED_MS};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::gaps::is_within;
+use crate::vault::path;
 
 /// Most backups that [`recent_losses`] compares.
 const COMPARED: usize = 30;
@@ -118,8 +119,12 @@ pub(crate) async fn losses_of(
     new: &ListedSnapshot,
     found_ms: u64,
 ) -> Result<Vec<LargeLoss>, SessionError> {
+    let moves = match earlier.last().filter(|last| last.snapshot.paths != new.snapshot.paths) {
+        Some(last) => Box::pin(moved_folders(session, state, last, new)).await?,
+        None => BTreeMap::new(),
+    };
     let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
-    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/")) {
+    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !moves.contains_key(*path)) {
         let covers = |path: &Bytes| is_within(&String::from_utf8_lossy(folder), &String::from_utf8_lossy(path));
         let mut having = (0..earlier.len()).rev().filter(|at| earlier[*at].snapshot.paths.iter().any(covers));
         if let Some(older) = having.next() {
@@ -129,17 +134,47 @@ pub(crate) async fn losses_of(
     let state = state.with_catalog();
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
     let mut losses = Vec::<LargeLoss>::new();
+    let mut add = |older: &ListedSnapshot, files| match losses.last_mut() {
+        Some(last) if last.follows(older) => last.files += files,
+        _ if files == 0 => {}
+        _ => losses.push(LargeLoss {
+            found_ms,
+            before_ms: older.snapshot.time_ms,
+            before: Some(older.id.clone()),
+            files,
+        }),
+    };
     for ((older, oldest), folders) in groups {
         let older = earlier[older];
         let oldest = oldest.map(|at| reader(earlier[at]));
         let before_ms = older.snapshot.time_ms;
         let stand_ins = StandIns::of(&session.gaps(&state, &older.snapshot).await, before_ms);
         let files = large_loss(session, (oldest.as_ref(), &reader(older), &reader(new)), &stand_ins, &folders).await?;
-        match losses.last_mut() {
-            Some(last) if last.follows(older) => last.files += files,
-            _ if files > 0 => losses.push(LargeLoss { found_ms, before_ms, before: Some(older.id.clone()), files }),
-            _ => {}
-        }
+        add(older, files);
+    }
+    for (folder, former) in moves {
+        let (Some(older), Ok(old_key), Ok(new_key)) = (earlier.last(), path::dir(former), path::dir(folder)) else {
+            continue;
+        };
+        add(older, large_loss_in_move(session, (&reader(older), old_key), (&reader(new), new_key)).await?);
     }
     Ok(losses)
+}
+
+/// The folders of a `new` backup whose disks the `last` one had at other mount points, each with its former path.
+async fn moved_folders(
+    session: &Session,
+    state: &State,
+    last: &ListedSnapshot,
+    new: &ListedSnapshot,
+) -> Result<BTreeMap<Bytes, Bytes>, SessionError> {
+    let before = setup_in(session, state, last).await?.unwrap_or_default().disks;
+    let now = setup_in(session, state, new).await?.unwrap_or_default().disks;
+    let arrived =
+        now.iter().filter(|(path, _)| !before.contains_key(*path) && new.snapshot.paths.iter().any(|it| it == *path));
+    let with_former = arrived.filter_map(|(path, disk)| {
+        let (former, _) = before.iter().find(|(_, other)| other.is_same_as(disk))?;
+        Some((path.clone().into(), former.clone().into()))
+    });
+    Ok(with_former.collect())
 }

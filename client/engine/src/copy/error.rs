@@ -26,10 +26,20 @@ pub enum CopyError {
     #[error("these folders hold no complete state of the vault with these keys")]
     NoState,
     #[error(
-        "the disk with {} is full. {KEPT}. Make room and run this again, or begin a new copy on a larger disk",
-        human::path(.0)
+        "the disk with {name} is full. {KEPT}. Make room and run this again, or begin a new copy on a larger disk. \
+         'potluck copy {name} --free' deletes what your vault no longer has",
+        name = human::path(.0)
     )]
     Full(PathBuf),
+    #[error(
+        "the disk with {} is too small for the vault, by at least {}. {KEPT}. Forget and prune old backups, or begin \
+         a new copy on a larger disk",
+        human::path(.0),
+        human::size(*.1)
+    )]
+    TooSmall(PathBuf, u64),
+    #[error("{0}. The copy was freed, and may be incomplete until an update ends: run this again")]
+    Freed(String),
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
     #[error(
@@ -66,6 +76,11 @@ impl CopyError {
         }
     }
 
+    /// An update's error, without its promise that the copy is as it was.
+    pub(crate) fn after_freeing(why: &dyn std::error::Error) -> Self {
+        Self::Freed(why.to_string().split(&format!(". {KEPT}")).next().unwrap_or_default().into())
+    }
+
     /// How work ends that fails for this reason.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
@@ -74,7 +89,9 @@ impl CopyError {
             Self::NotEmpty(_) | Self::OtherVault(_) => ExitCode::Usage,
             Self::Unknown(_) | Self::Ahead(_) | Self::GivenUp(_) | Self::Behind => ExitCode::Damaged,
             Self::Busy(_) => ExitCode::Busy,
-            Self::Full(_) | Self::Io(..) | Self::Hangs(_) | Self::Silent => ExitCode::Fault,
+            Self::Full(_) | Self::TooSmall(..) | Self::Freed(_) | Self::Io(..) | Self::Hangs(_) | Self::Silent => {
+                ExitCode::Fault
+            }
             Self::Lacking(_) | Self::Uncertain(_) => ExitCode::Unavailable,
         }
     }

@@ -284,4 +284,20 @@ impl CopyFolder {
         let expired = last.unneeded_by(first.time_ms, unneeded);
         expired.iter().try_for_each(|stripe| remove(&self.file_of(stripe))).map(|()| expired)
     }
+
+    /// How many of the `wanted` bytes would not fit even without these stripes.
+    pub(crate) fn lacking_without<'a>(
+        &self,
+        wanted: u64,
+        stripes: impl Iterator<Item = &'a StripeId>,
+    ) -> Result<u64, CopyError> {
+        let free = potluck_proto::os::disk_space(&self.path).map_err(CopyError::at(&self.path))?.free;
+        let sizes = stripes.flat_map(|stripe| self.file_of(stripe).metadata()).map(|file| file.len());
+        Ok(wanted.saturating_sub(free.saturating_add(sizes.sum())))
+    }
+
+    /// Deletes a stripe, even if the last state needs it.
+    pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
+        remove(&self.file_of(stripe))
+    }
 }

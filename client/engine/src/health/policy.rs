@@ -102,6 +102,7 @@ table! {
     Settings    "settings"    Careful  0     7         High     false  Upkeep    Some("failed");
     Disk        "disk"        Careful  0     7         High     true   Failed    Some("gap");
     Full        "full"        Careful  0     7         High     true   Room      Some("gap");
+    Rotten      "rotten"      Careful  0     7         High     false  Rotten    Some("gap");
     LeftOut     "left-out"    Careful  0     30        High     false  LeftOut   Some("gap");
     Twin        "twin"        Careful  0     7         High     false  Careful   Some("twin");
     Recovery    "recovery"    Careful  6     7         High     false  Careful   Some("recovery");

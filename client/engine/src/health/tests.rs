@@ -97,6 +97,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Settings => local.settings_flaw = Some("/secret/agent.toml has a slip".into()),
         Kind::Disk => computer.gaps = gap("disk"),
         Kind::Full => computer.gaps = gap("room"),
+        Kind::Rotten => computer.gaps = gap("damaged"),
         Kind::LeftOut => computer.gaps = gap("link"),
         Kind::Twin => local.lineage.twin = read(json!({ "host": "old", "since_ms": NOW, "last_ms": NOW })),
         Kind::Recovery => local.is_shutting_out = true,

@@ -31,6 +31,7 @@ pub enum Cause {
     Unpruned,
     Recovered,
     Club,
+    Rotten,
 }
 
 impl Cause {
@@ -39,6 +40,7 @@ impl Cause {
         match kind {
             GapKind::Disk => Self::Failed,
             GapKind::Room => Self::Room,
+            GapKind::Damaged => Self::Rotten,
             _ => Self::LeftOut,
         }
     }
@@ -67,6 +69,7 @@ impl Cause {
             Self::Replaced => ("replaced", "this computer has been replaced"),
             Self::Unpruned => ("unpruned", "old backups are not thinned out"),
             Self::Recovered => ("recovered", "look at the files that came back"),
+            Self::Rotten => ("rotten", "a file on this computer looks damaged"),
             Self::Club => ("club", "your club has changed"),
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Each section is a command, and each key is one of that command's options. A key above the sections counts in all.
 
+mod disks;
 mod editing;
 mod section;
 

@@ -12,13 +12,14 @@ pub struct Mount {
     /// An automounter waits here.
     pub is_automount: bool,
     pub read_only: bool,
-    /// Such as `ext4` or `fuse.rclone`.
-    pub(crate) file_system: String,
-    pub(crate) source: String,
 }
 
 /// All mounts, the oldest first.
 pub fn all() -> Vec<Mount> {
+    read(parse)
+}
+
+pub(super) fn read<T>(parse: fn(&[u8]) -> Option<T>) -> Vec<T> {
     if !cfg!(target_os = "linux") {
         return Vec::new();
     }
@@ -42,7 +43,7 @@ pub(crate) fn ask_server(point: &Path) {
     let _ = rustix::fs::statvfs(point);
 }
 
-pub(crate) fn parse(line: &[u8]) -> Option<Mount> {
+pub(super) fn parse(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let [id, _, device, _, path, .., kind, source, options] = fields[..] else { return None };
     Some(Mount {
@@ -52,8 +53,6 @@ pub(crate) fn parse(line: &[u8]) -> Option<Mount> {
         is_vault: kind.starts_with(b"fuse") && source == b"potluck",
         is_automount: kind == b"autofs",
         read_only: options.starts_with(b"ro"),
-        file_system: String::from_utf8_lossy(kind).into(),
-        source: String::from_utf8_lossy(source).into(),
     })
 }
 

@@ -5,4 +5,5 @@ pub(crate) mod files;
 pub(crate) mod metadata;
 pub mod names;
 pub(crate) mod process;
+pub(crate) mod volumes;
 pub(crate) mod xattrs;

@@ -153,8 +153,12 @@ impl Comparison<'_> {
         let name = short_hash(place.as_os_str().as_bytes());
         let was_made = self.ledger.get(name).is_some();
         let is_unmounted = found.unmounted.iter().any(|folder| place.starts_with(folder));
-        if self.source.diverts(key) || is_unmounted || (was_made && self.is_handed_over) {
+        if is_unmounted || (was_made && self.is_handed_over) {
             return;
+        }
+        if self.source.diverts(key) {
+            // Git needs its empty folders too. They go aside with the files of any wave.
+            return found.due.extend((!self.is_handed_over).then(|| (short_hash(key), None)));
         }
         let is_there = place.is_dir();
         // Where something else is in the way, the folder's files go aside without it.

@@ -26,6 +26,9 @@ const LISTS: usize = 64;
 /// Most copies that a computer takes over.
 const COPIES: usize = 16;
 
+/// Most folders whose disks are recorded. The settings need the rest of the record.
+const DISKS: usize = 20;
+
 /// This computer's set-up, for its next snapshot. Every device of the vault can read that, so it has no password.
 #[must_use]
 pub fn setup_here(vault: &VaultFolder) -> Setup {
@@ -38,6 +41,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         .map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
     let mut settings = Settings::read(vault).ok().flatten();
     settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
+    let disks = vault.known_disks().0.into_iter().take(DISKS);
     Setup {
         home: home.map(|home| as_stored(&home).to_string_lossy().into_owned()).unwrap_or_default(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
@@ -50,6 +54,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
             .into_iter()
             .map(|(path, kept)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: kept.updated_ms })
             .collect(),
+        disks: disks.map(|(path, disk)| (as_stored(&path).to_string_lossy().into(), disk)).collect(),
         ..Setup::default()
     }
 }

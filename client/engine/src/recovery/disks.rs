@@ -1,6 +1,4 @@
 //! Notices that a disk is no longer mounted. Files written into its empty mount point would vanish when it returns.
-//!
-//! Only Linux needs this. On macOS and Windows the disk's folder goes with it, and a user cannot create that again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::os::mount_table;
+use crate::disks::MountedDisks;
 
 /// The time between two looks at the mounts.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,7 +23,7 @@ pub(super) fn resolved(path: &Path) -> PathBuf {
 }
 
 fn mount_points() -> Vec<PathBuf> {
-    mount_table::all().into_iter().map(|mount| mount.path).collect()
+    MountedDisks::now().mount_points().cloned().collect()
 }
 
 impl Disks {

@@ -1,11 +1,13 @@
 //! Where a lost computer's paths lie on this one, which may have another user name or another system.
 
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::known_paths::{SETTINGS, SHELVES};
+use crate::disks::MountedDisks;
+use crate::known_paths::{REPOSITORY, SETTINGS, SHELVES};
 use crate::os::names;
 use crate::vault::path;
 
@@ -27,8 +29,31 @@ pub struct Places {
     pub is_doubted: bool,
 }
 
+/// Most folders of a home that are searched for repositories, the nearest first.
+const SEARCHED: usize = 20_000;
+
+/// The repositories that a member has cloned again already.
+fn repositories(home: &Path) -> Vec<String> {
+    let mounted = MountedDisks::now();
+    let mut found = Vec::new();
+    let mut folders = VecDeque::from([String::new()]);
+    for _ in 0..SEARCHED {
+        let Some(folder) = folders.pop_front() else { break };
+        let entries = home.join(&folder).read_dir().into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name == REPOSITORY {
+                found.push(format!("{folder}{name}"));
+            } else if !name.starts_with('.') && folders.len() < SEARCHED && mounted.kind_at(&entry.path()).is_none() {
+                folders.push_back(format!("{folder}{name}/"));
+            }
+        }
+    }
+    found
+}
+
 fn folders_in_use(home: &Path) -> Vec<String> {
-    let mut all = Vec::new();
+    let mut all = repositories(home);
     for shelf in ["", "Pictures"].into_iter().chain(SHELVES) {
         for entry in home.join(shelf).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -101,6 +126,10 @@ impl Places {
             self.staying.retain(|path| !covers(path));
             self.staying.extend_from_slice(&earlier.staying);
         }
+    }
+
+    pub(super) fn put_aside(&mut self, path: &[u8]) {
+        self.staying.retain(|other| other != path);
     }
 
     fn in_home<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {

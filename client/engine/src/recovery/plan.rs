@@ -7,6 +7,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::absent_disks::AbsentFolder;
 use super::computers::{List, LostComputer};
 use super::places::{Places, below, usual_home};
 use crate::archive::size_of;
@@ -63,6 +64,12 @@ pub struct Plan {
     #[serde(default)]
     unasked_loss: Option<UnaskedLoss>,
     pub(super) parts: Vec<Part>,
+    /// The folders whose disks are waited for.
+    #[serde(skip)]
+    pub(super) absent: Vec<AbsentFolder>,
+    /// The paths that are not fetched, as their disks have survived.
+    #[serde(default)]
+    pub(super) survivors: Vec<Vec<u8>>,
     /// The parts of earlier plans that this one has replaced.
     #[serde(default)]
     pub(super) superseded: Vec<Part>,
@@ -136,6 +143,7 @@ impl Plan {
             size_of(&reader, &key, &entry).await.map(Some)
         };
         let (mut parts, mut notes, mut total, mut is_partial) = (Vec::<Part>::new(), Vec::new(), 0, false);
+        let mut absent = Vec::new();
         // The nightly backup once it is passed, if it is whole.
         let mut hiding: Option<&List> = None;
         for list @ List { kept, is_whole } in &computer.lists {
@@ -162,6 +170,9 @@ impl Plan {
                 }
                 let overlaps = |other: &&Part| below(&path, &other.path).or(below(&other.path, &path)).is_some();
                 let newer = parts[..newer].iter().filter(overlaps).map(|part| part.path.clone()).collect();
+                let is_in_home = !old_home.is_empty() && below(&path, old_home.as_bytes()).is_some();
+                absent
+                    .extend((kept == main && !is_in_home).then(|| AbsentFolder::of(computer, &path, bytes)).flatten());
                 parts.push(Part { snapshot: kept.id.clone(), path, without, newer });
                 total += bytes;
             }
@@ -198,6 +209,8 @@ impl Plan {
             unasked_loss: None,
             trail: computer.trail.clone(),
             parts,
+            absent,
+            survivors: Vec::new(),
             superseded: Vec::new(),
             devices: computer.devices.iter().map(ToString::to_string).collect(),
             stale_ms: (state.freshness != Freshness::Current).then(|| session.now_ms()),

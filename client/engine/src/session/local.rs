@@ -4,6 +4,7 @@ pub(super) mod catalog;
 pub(super) mod choices;
 pub(super) mod copies;
 pub(super) mod disk_cache;
+mod disks;
 pub mod home;
 pub(super) mod lineage;
 mod paper;

@@ -5,8 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::charter::DEFAULT_DELAY;
 use serde::Serialize;
 
+use crate::known_paths::is_precious;
+use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
 use crate::session::{Choices, Moment, Past, Session, SessionError, State};
 use crate::vault::snapshot::Identity;
+use crate::vault::tree::Difference;
 use crate::{dates, human};
 
 /// Commits that are compared: the last of each day, and so many of the newest and of the longest lasting.
@@ -15,9 +18,6 @@ const DAY_MS: u64 = 86_400_000;
 
 /// Most lost files that are counted. So many are a large loss in any vault.
 const MANY: usize = 5000;
-
-/// A quarter of the files is a large loss from this number on.
-const FEW: u64 = 10;
 
 /// What a vault had at some time, and lacks now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -99,16 +99,24 @@ impl LargeDeletion {
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
         let ((before, old), (after, new)) = ((&before.state, &before.complete), (&after.state, &after.complete));
         let snapshots = old.difference(new).count() as u64;
-        let (files, rewritten) = lost_files(session, before, after).await?;
+        let mut lost = LostFiles::between(session, before, after, true).await?;
+        let had = before.files.saturating_sub(lost.ignored).min(2 * MANY as u64);
+        if lost.loss.is_large(had) {
+            let [older, newer] = [before, after].map(|state| session.reader(state));
+            if Box::pin(lost.pictures.are_tagged(&older, &newer)).await? {
+                lost = LostFiles::between(session, before, after, false).await?;
+            }
+        }
+        let files = if after.files == 0 { (lost.loss.files + lost.ignored).min(MANY as u64) } else { lost.loss.files };
+        let rewritten = Loss { files: lost.rewritten, ..Loss::default() };
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
-        let are_many = |files| files >= FEW && 4 * files >= before.files.min(2 * MANY as u64);
-        let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || are_many(files);
+        let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || lost.loss.is_large(had);
         Ok(Self {
             since_ms: before.committed_ms,
             snapshots,
             files,
             is_large,
-            is_ruin: are_many(rewritten) || (snapshots > 0 && new.is_empty()),
+            is_ruin: rewritten.is_large(had) || (snapshots > 0 && new.is_empty()),
         })
     }
 
@@ -157,36 +165,72 @@ async fn last_whole(session: &Session, past: &Past, mut whole: Sample) -> Result
     Ok(whole)
 }
 
-/// The lost files, and the rewritten among them. One that has only moved is not lost. An unreadable part is rewritten.
-/// Rotating folders do not count.
-async fn lost_files(session: &Session, before: &State, after: &State) -> Result<(u64, u64), SessionError> {
-    if before.files == 0 {
-        return Ok((0, 0));
-    }
-    let (before, after) = (session.reader(before), session.reader(after));
-    let (mut differences, mut balance, mut unread) = (before.differences(&after), BTreeMap::<_, i64>::new(), 0_u64);
-    let (mut lost, mut changed, choices) = (0, 0, Choices::of(session.folder()));
-    while lost < MANY {
-        let difference = match differences.next().await {
-            Ok(None) => break,
-            Ok(Some(difference)) if !difference.key.ends_with(b"/") && !choices.rotates(&difference.key) => difference,
-            Ok(Some(_)) => continue,
-            Err(error @ SessionError::Read(_)) if !session.cluster().silent().is_empty() => return Err(error),
-            Err(error) => {
-                unread = unread.saturating_add(differences.skip().ok_or(error)?.entries);
-                continue;
-            }
-        };
-        changed += usize::from(
-            matches!((&difference.left, &difference.right), (Some(old), Some(new)) if !session.same_content(old, new)),
-        );
-        let right = difference.right.filter(|_| balance.len() < 20 * MANY);
-        for (entry, step) in [(difference.left, 1), (right, -1)] {
-            let Some(entry) = entry else { continue };
-            let count = balance.entry(session.content_id(&entry)).or_default();
-            lost = lost + (*count + step).max(0) as usize - (*count).max(0) as usize;
-            *count += step;
+#[derive(Default)]
+struct LostFiles {
+    loss: Loss,
+    /// Those of them that have other contents now.
+    rewritten: u64,
+    /// The changed or deleted files that the rule does not count.
+    ignored: u64,
+    pictures: RewrittenPictures,
+}
+
+impl LostFiles {
+    /// A file that has only moved is not lost. An unreadable part is rewritten. Rotating folders do not count, and
+    /// rewritten pictures only if it `counts_pictures`.
+    async fn between(
+        session: &Session,
+        before: &State,
+        after: &State,
+        counts_pictures: bool,
+    ) -> Result<Self, SessionError> {
+        let mut found = Self::default();
+        if before.files == 0 {
+            return Ok(found);
         }
+        let [before, after] = [before, after].map(|state| session.reader(state));
+        let choices = Choices::of(session.folder());
+        let mut differences = before.differences(&after);
+        // By content: how many more files had it before, and whether one of them was precious.
+        let mut balance = BTreeMap::<_, (i64, bool)>::new();
+        let mut unread = 0_u64;
+        let mut lost = 0;
+        while lost < MANY as i64 {
+            let Difference { key, left, right } = match differences.next().await {
+                Ok(None) => break,
+                Ok(Some(it)) if it.key.ends_with(b"/") || choices.rotates(&it.key) => continue,
+                Ok(Some(it)) if is_ignored(&it, &[]) => {
+                    found.ignored += u64::from(it.left.is_some());
+                    continue;
+                }
+                Ok(Some(difference)) => difference,
+                Err(error @ SessionError::Read(_)) if !session.cluster().silent().is_empty() => return Err(error),
+                Err(error) => {
+                    unread = unread.saturating_add(differences.skip().ok_or(error)?.entries);
+                    continue;
+                }
+            };
+            if let (Some(old), Some(new)) = (&left, &right)
+                && !session.same_content(old, new)
+            {
+                if found.pictures.add(&key, old, new) && !counts_pictures {
+                    continue;
+                }
+                found.rewritten += 1;
+            }
+            for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MANY), -1)] {
+                let Some(entry) = entry else { continue };
+                let (count, was_precious) = balance.entry(session.content_id(&entry)).or_default();
+                lost += (*count + step).max(0) - (*count).max(0);
+                *count += step;
+                *was_precious |= step > 0 && is_precious(&key);
+            }
+        }
+        let with_unread = |files: u64| unread.saturating_add(files).min(MANY as u64);
+        let precious = balance.into_values().filter(|(_, was_precious)| *was_precious);
+        found.loss.precious = precious.map(|(count, _)| count.max(0) as u64).sum();
+        found.loss.files = with_unread(lost as u64);
+        found.rewritten = with_unread(found.rewritten.min(lost as u64));
+        Ok(found)
     }
-    Ok([lost, changed.min(lost)].map(|files| unread.saturating_add(files as u64).min(MANY as u64)).into())
 }

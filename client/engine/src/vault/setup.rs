@@ -2,11 +2,14 @@
 //!
 //! The record is an attribute of the snapshot's first folder. Layout: FORMAT.md, "A computer's set-up".
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use potluck_proto::encoding::Encoder;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ENTRY_LIMIT, Entry};
+use crate::disks::FolderOnDisk;
 
 const TAG_SETUP: u64 = 25;
 
@@ -106,6 +109,9 @@ pub struct Setup {
     pub profile: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) copies: Vec<RecordedCopy>,
+    /// The folders and copies on other disks than the computer's own, in the form of a snapshot's paths.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) disks: BTreeMap<String, FolderOnDisk>,
     #[serde(skip_serializing_if = "Trail::is_empty")]
     pub(crate) trail: Trail,
     /// The computer has heard of its successor, and backs up no more if this backup is complete and has no open gap.
@@ -126,6 +132,7 @@ impl Setup {
             let is_too_long = record.len() + Trail::ROOM > RECORD_LIMIT;
             match texts.max_by_key(|text| text.as_ref().map(String::len)) {
                 Some(longest) if is_too_long => (*longest, is_whole) = (None, false),
+                None if is_too_long && self.disks.pop_last().is_some() => is_whole = false,
                 None if is_too_long && self.copies.pop().is_some() => is_whole = false,
                 _ => return (record.into(), is_whole),
             }

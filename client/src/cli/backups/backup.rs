@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::disks::MountedDisks;
 use potluck_engine::nightly::{Ending, ProfileError, Section};
 use potluck_proto::human::ByteSize;
 use potluck_proto::text;
@@ -195,9 +196,10 @@ impl Backup {
     }
 
     fn source<'a>(&self, context: &Context<'_>, stdin: OpenStream<'a>) -> anyhow::Result<Source<'a>> {
-        let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path)).collect();
+        let disks = &MountedDisks::now();
+        let mut paths: Vec<PathBuf> = self.paths.iter().map(|path| lists::spelled(path, disks)).collect();
         for file in &self.files_from {
-            paths.extend(lists::lines(file)?);
+            paths.extend(lists::lines(file, disks)?);
         }
         for file in &self.files_from_raw {
             paths.extend(lists::raw(file)?);

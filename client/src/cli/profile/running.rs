@@ -17,7 +17,7 @@ use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
 use crate::cli::{exit_code, failure, signalled};
 use crate::machine::scheduled::had_nightly;
-use crate::session::Lineage;
+use crate::session::{Lineage, VaultFolder};
 use crate::{ExitCode, human};
 
 const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
@@ -47,11 +47,12 @@ impl ProfileRun<'_> {
     async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
         let Context { screen, options, environment, .. } = self.context;
         let nightly = nightly_vault(self.path);
-        let profile = match &nightly {
+        let mut profile = match &nightly {
             // A profile that has vanished is a failure. One that was never written has no folders yet.
             Some((_, vault)) if self.is_agents && !had_nightly(vault) => Profile::nightly(vault)?,
             _ => Profile::load(self.path)?,
         };
+        nightly.iter().for_each(|(_, vault)| self.follow_disks(&mut profile, vault));
         let steps = Step::all(&profile, options)?;
         let is_retired = nightly.as_ref().is_some_and(|(_, vault)| Lineage::of(vault).retired.is_some());
         anyhow::ensure!(
@@ -95,6 +96,15 @@ impl ProfileRun<'_> {
             self.clean_up(command, report);
         }
         Ok(())
+    }
+
+    fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
+        let screen = self.context.screen;
+        let moves = profile.follow_disks(vault).map_err(|why| screen.warn(failure::text(&why.into())));
+        for (old, new) in moves.unwrap_or_default() {
+            let [old, new] = [old, new].map(|path| human::path(&path));
+            screen.warn(format!("the disk of {old} is mounted elsewhere, so {new} is kept in its place"));
+        }
     }
 
     /// The steps of one kind that the profile's `sections` call for.

@@ -243,6 +243,11 @@ impl Guide for Terminal<'_> {
                     format!("{link} is a link to {target}, outside the folders that you keep. Keep that too?");
                 answer.yes = prompt::yes(&question, true)?;
             }
+            Question::Disk { folder, bytes, is_likely } => {
+                eprintln!("\n{folder} ({}) lay on a disk of its own.", human::size(bytes));
+                answer.yes =
+                    prompt::yes("Do you still have that disk, unharmed? If not, its files are fetched.", is_likely)?;
+            }
             Question::Alone => alone(&mut answer)?,
             Question::Harm { consequences } => answer.yes = prompt::yes(&format!("{consequences}\nGo on?"), false)?,
             Question::Space(outlook) => {

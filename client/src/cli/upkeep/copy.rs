@@ -31,8 +31,11 @@ pub(crate) struct Copy {
     /// Follow the vault after 'potluck prune --accept-loss'. What that gave up leaves the copy after the vault's delay
     #[arg(long)]
     accept_loss: bool,
+    /// For a full disk: first delete from the copy what the vault no longer has. That cannot be undone
+    #[arg(long)]
+    free: bool,
     /// Stop looking after this copy. Its files stay
-    #[arg(long, conflicts_with_all = ["verify", "accept_loss"])]
+    #[arg(long, conflicts_with_all = ["verify", "accept_loss", "free"])]
     forget: bool,
     #[command(flatten)]
     pub(crate) options: Options,
@@ -52,19 +55,21 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     }
     let (mut context, exists) = (context.at(None), !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_))));
     if !exists {
-        refuse_wrong_place(&path, args.verify)?;
+        refuse_wrong_place(&path, args.verify || args.free)?;
     }
     // Older folders must not take revocations out of the copy.
     if exists && !context.options.sources.is_empty() {
         context.options.sources.push(path.clone());
     }
     let (context, session, begun) = (&context, context.open().await?, Instant::now());
+    Copies::follow_disks(session.folder())?;
     let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
     if potluck_proto::os::is_same_disk(&path, session.folder().path()) && !session.has_only_folders() {
         screen.note(format!("{name} is on the disk of this computer's keys, and would be lost with it"));
     }
     let mut options = UpdateOptions::default();
     (options.verifies_all, options.accepts_loss) = (args.verify, args.accept_loss);
+    options.frees = args.free;
     let updated = update(context, &session, &path, Ok(copy), options).await;
     session.close().await;
     let updated = updated?;
@@ -93,7 +98,7 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
 }
 
 /// A slip of the hand must not begin a copy, which downloads everything.
-fn refuse_wrong_place(path: &Path, verifies: bool) -> anyhow::Result<()> {
+fn refuse_wrong_place(path: &Path, must_exist: bool) -> anyhow::Result<()> {
     anyhow::ensure!(!path.is_file(), Usage(format!("{} is a file: name a folder", human::path(path))));
     let above = path.ancestors().find(|above| CopyFolder::open(above).is_ok()).map(PathBuf::from);
     if let Some(copy) = above.or_else(|| copy_below(path)) {
@@ -101,7 +106,7 @@ fn refuse_wrong_place(path: &Path, verifies: bool) -> anyhow::Result<()> {
             Usage(format!("there is a copy in {}: name that, or a folder beside it", human::path(&copy))).into()
         );
     }
-    anyhow::ensure!(!verifies, CopyError::Absent(path.into()));
+    anyhow::ensure!(!must_exist, CopyError::Absent(path.into()));
     Ok(())
 }
 

@@ -102,8 +102,24 @@ fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
     }
 }
 
+/// A desktop mounts a user's disks in a folder that only this user may enter.
+fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
+    let is_on_desktop = disk.starts_with("/media") || disk.starts_with("/run/media");
+    let mut probe = Command::new("runuser");
+    if !is_on_desktop || run(probe.args(["-u", "potluck", "--", "test", "-x"]).arg(disk), "").is_ok() {
+        return Ok(());
+    }
+    Err(MachineError::Process(format!(
+        "the node's service cannot enter {}: your desktop mounts that disk for you alone. The disk was not added. \
+         Have it mounted at start-up below /mnt, with 'Edit Mount Options' in the program Disks or with a line in \
+         /etc/fstab, and choose it there",
+        crate::human::path(disk)
+    )))
+}
+
 /// Makes the node's folder on a disk, and lets the service see that folder alone.
 fn open_disk(disk: &Path) -> Result<(), MachineError> {
+    refuse_private_mount(disk)?;
     let shelf = disk.join(SHELF);
     let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
     let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {

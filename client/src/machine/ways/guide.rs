@@ -52,6 +52,8 @@ pub(crate) enum Question<'a> {
     /// The number of the lost `computer`, if any, whether it was stolen (`yes`), and since when as `text`. If this one
     /// `replaces` it, it is not lost.
     Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool, replaces: bool },
+    /// Whether the disk of this `folder` has outlived the computer: `yes`.
+    Disk { folder: &'a str, bytes: u64, is_likely: bool },
     /// Whether to begin (`yes`), and whether the profile's `commands` may run. Or another home folder as `text`,
     /// or the id of another `backup`.
     Recovery(&'a Plan),

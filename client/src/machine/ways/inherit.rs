@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use potluck_engine::nightly::{Profile, Settings};
-use potluck_engine::recovery::{LostComputer, Places};
+use potluck_engine::recovery::{LostComputer, Places, Plan};
 use potluck_proto::durable;
 use potluck_proto::human::Span;
 use toml::{Table, Value};
@@ -56,7 +56,8 @@ pub(super) struct Inheritance {
 }
 
 /// Splits a profile into its harmless part and the rest. Neither has the paths, nor the device that backs up.
-fn split(profile: Table, places: &Places) -> (Table, Table) {
+/// What was left out of the `awaited` folders keeps its path.
+fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table) {
     let (mut plain, mut rest): (Table, Table) =
         profile.into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
     rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
@@ -67,7 +68,11 @@ fn split(profile: Table, places: &Places) -> (Table, Table) {
         for key in ["exclude", "exclude-path"] {
             let Some(value) = filters.get_mut(key) else { continue };
             let moved = |value: &Value| {
-                let place = value.as_str().and_then(|text| Some((places.of_setting(text)?, text.ends_with('/'))));
+                let is_in = |text: &str, it: &Path| {
+                    Path::new(text).starts_with(it) || Path::new(text).starts_with(as_stored(it))
+                };
+                let text = value.as_str().filter(|text| !awaited.iter().any(|folder| is_in(text, folder)));
+                let place = text.and_then(|text| Some((places.of_setting(text)?, text.ends_with('/'))));
                 place.map_or(value.clone(), |(place, is_folder)| match key {
                     "exclude" => format!("{}{}", as_stored(&place).display(), if is_folder { "/" } else { "" }).into(),
                     _ => place.display().to_string().into(),
@@ -116,14 +121,18 @@ fn targets(Settings { notify, .. }: &Settings) -> String {
 impl Inheritance {
     /// If a thief may have written them, thinning keeps at least the usual backups, and the whole profile needs
     /// consent.
-    pub(super) fn of(lost: &LostComputer, places: &Places) -> Self {
-        let folders = lost.main().snapshot.paths.iter().map(|path| places.of(path)).collect();
+    pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
+        let places = &plan.places;
+        let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
+        let fetched = lost.main().snapshot.paths.iter().filter(|path| !plan.spares(path));
+        let folders = fetched.map(|path| places.of(path)).chain(awaited.clone()).collect();
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
         let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
         let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
         let read = |text: &str| Profile::parse(FORMER.as_ref(), text).ok().map(Profile::into_table);
         let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
-        let (mut plain, mut rest) = profile.clone().map(|(_, table)| split(table, places)).unwrap_or_default();
+        let (mut plain, mut rest) =
+            profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
         if places.is_doubted {
             settings.iter_mut().for_each(|settings| settings.keep = settings.keep.longer(Default::default()));
             (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
@@ -273,7 +282,7 @@ mod tests {
             keep-last = 1
         "#;
         let profile = Profile::parse(FORMER.as_ref(), profile).unwrap().into_table();
-        let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap());
+        let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap(), &[]);
         let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
         assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
         let commands =

@@ -161,6 +161,8 @@ async fn take_over<G: Guide>(
             }
             // From here on no backup begins before the files are back.
             recovery.write(vault).map_err(step("the plan cannot be saved"))?;
+            let handed = lost.iter().try_for_each(|lost| recovery.plan.hand_disks_to(vault, lost));
+            handed.map_err(step("the list of disks is not saved"))?;
             found.folders = Some(inheritance.take(host, vault, takes_commands)?);
             // What an earlier recovery could do without must not keep this one from fetching it.
             Choices::change(vault, |it| it.accepted.retain(|(kind, _)| *kind != GapKind::Unrecovered))

@@ -1,5 +1,6 @@
 //! Shows the plan of a recovery until the member agrees to its backup and its target. It changes nothing.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use potluck_engine::recovery::{self, LostComputer, Recovery};
@@ -60,6 +61,23 @@ pub(crate) async fn as_of(
     Ok(Box::pin(computer.as_of(session, state, computer.backup(bare(typed)).ok_or_else(unknown)?)).await?)
 }
 
+/// Asks whether the absent disks have survived, unless the `answers` say so.
+fn ask_for_disks<G: Guide>(
+    asker: &Asker<'_, G>,
+    plan: &mut recovery::Plan,
+    answers: &mut BTreeMap<PathBuf, bool>,
+) -> Result<(), G::Error> {
+    for absent in plan.absent_folders() {
+        if asker.asks && !answers.contains_key(&absent.place) {
+            let folder = &human::path(&absent.place);
+            let question = Question::Disk { folder, bytes: absent.bytes, is_likely: absent.is_external() };
+            answers.insert(absent.place.clone(), asker.until(question, |answer| Ok(answer.yes))?);
+        }
+        plan.decide(&absent, answers.get(&absent.place).copied());
+    }
+    Ok(())
+}
+
 pub(super) struct Planning<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
@@ -84,6 +102,7 @@ impl Planning<'_> {
             Some(target) => folders::target(target)?,
             None => to_continue(&backup).map(|it| it.plan.places.home).or(own).ok_or(MachineError::NoHome)?,
         };
+        let mut survivals = BTreeMap::new();
         loop {
             let earlier = to_continue(&backup).filter(|it| it.plan.places.home == home);
             let given_up = unfinished.as_ref().filter(|_| earlier.is_none()).map(|Recovery { plan, .. }| {
@@ -93,14 +112,20 @@ impl Planning<'_> {
             let then = as_of(session, state, lost, backup.as_deref()).await?;
             // Only a choice, or news of a theft, can change which backups count.
             let knows_all = |it: &Recovery| !loss.is_stolen || (it.plan.is_stolen && loss.since_ms.is_none());
-            let stands = backup.is_none() && earlier.as_ref().is_some_and(knows_all);
+            // The answers about disks are saved only with the settings.
+            let has_disks = |it: &Recovery| vault.nightly_profile().exists() || !it.plan.spares_any();
+            let stands = backup.is_none() && earlier.as_ref().is_some_and(|it| knows_all(it) && has_disks(it));
             let recovery = match earlier {
                 Some(earlier) if stands => earlier,
-                earlier => self.plan_anew(earlier, &then, &home, asker.asks).await?,
+                earlier => {
+                    let mut plan = self.plan_anew(earlier.as_ref(), &then, &home, asker.asks).await?;
+                    ask_for_disks(asker, &mut plan, &mut survivals)?;
+                    Recovery::continuing(earlier, plan)
+                }
             };
             // A set-up that was stopped may have saved the plan, but not the settings.
             let inheritance =
-                (!stands || !vault.nightly_profile().exists()).then(|| Inheritance::of(&then, &recovery.plan.places));
+                (!stands || !vault.nightly_profile().exists()).then(|| Inheritance::of(&then, &recovery.plan));
             let mut plan = self.shown(&recovery, inheritance.as_ref())?;
             plan.notes.extend(given_up);
             // With nobody to ask, the guide only shows the plan.
@@ -118,13 +143,13 @@ impl Planning<'_> {
 
     async fn plan_anew(
         &self,
-        earlier: Option<Recovery>,
+        earlier: Option<&Recovery>,
         computer: &LostComputer,
         home: &Path,
         asks: bool,
-    ) -> Result<Recovery, MachineError> {
+    ) -> Result<recovery::Plan, MachineError> {
         // The choice of another backup does not end the doubts after a theft.
-        let was_stolen = earlier.as_ref().is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
+        let was_stolen = earlier.is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
         let target = (home, self.is_doubted || was_stolen);
         let plan = recovery::Plan::of((self.session, self.state), computer, target, crate::os::may_write);
         let mut plan = Box::pin(plan).await?;
@@ -132,7 +157,7 @@ impl Planning<'_> {
         if !asks {
             plan.take_unasked();
         }
-        Ok(Recovery::continuing(earlier, plan))
+        Ok(plan)
     }
 
     fn shown(&self, recovery: &Recovery, inheritance: Option<&Inheritance>) -> Result<Plan, MachineError> {

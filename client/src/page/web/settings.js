@@ -7,6 +7,7 @@ import { showMailServer } from "./mail.js";
 
 const every = typed("every", HTMLSelectElement);
 const patterns = typed("patterns", HTMLTextAreaElement);
+const kinds = [...part("kinds").querySelectorAll("input")];
 const upload = typed("upload", HTMLInputElement);
 const download = typed("download", HTMLInputElement);
 const words = typed("words", HTMLInputElement);
@@ -39,13 +40,15 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
     }
     [settings.every, settings.notify.smtp] = [every.value, mailServer(String(settings.notify["mail-from"] || settings.notify.mail))];
     const lines = patterns.value.split("\n").filter((line) => line.trim());
-    const changed = selection && { ...selection, patterns: lines, upload: upload.value, download: download.value };
+    const ticked = kinds.filter((box) => box.checked).map((box) => box.value);
+    const changed = selection && { ...selection, patterns: lines, kinds: ticked, upload: upload.value, download: download.value };
     await show(await call("save", { settings, selection: changed }));
     isChanged = false;
     return ["Saved.", ...(submitter?.id === "test" ? await call("test-notices", {}) : [])].join("\n");
   }, "Saving…");
   if (!selection) return;
   [patterns.value, upload.value, download.value] = [selection.patterns.join("\n"), selection.upload, selection.download];
+  for (const box of kinds) box.checked = selection.kinds?.includes(box.value) === true;
   await showTree(selection);
 }
 

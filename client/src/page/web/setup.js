@@ -57,8 +57,8 @@ function choice(options, first) {
  * @param {[string, string]} answers
  * @returns {Screen}
  */
-function yesOrNo(title, question, [yes, no]) {
-  const [list, chosen] = choice([[true, yes], [false, no]], true);
+function yesOrNo(title, question, [yes, no], usual = true) {
+  const [list, chosen] = choice([[true, yes], [false, no]], usual);
   return { title, parts: [text(question), list], read: () => ({ yes: chosen() }) };
 }
 
@@ -234,6 +234,8 @@ function screenOf(/** @type {Question} */ question) {
     case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
     case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);
     case "link": return yesOrNo("A link leads elsewhere", `${question.link} is a link to ${question.target}.`, ["Keep that too", "Leave it out"]);
+    case "disk": return yesOrNo("Has this disk survived?", `${question.folder} (${size(question.bytes)}) lay on a disk of its own.`,
+      ["I still have it, unharmed: go on backing it up", "It is lost or damaged: fetch its files"], question.is_likely);
     case "seen": return yesOrNo("Potluck has sent you a test notice", "Did you see it, at the edge of the screen?", ["Yes", "No"]);
     case "router": return yesOrNo("Friends must reach this machine", "May Potluck ask your router for its address and a port?", ["Yes", "No, I open the port myself"]);
     case "door": return {

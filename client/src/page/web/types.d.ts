@@ -62,6 +62,7 @@ export type Question =
   | { ask: "computer"; computers: Listed[]; asks_which: boolean; replaces: boolean }
   | ({ ask: "recovery" } & Plan)
   | { ask: "folders"; name: string | null; folders: string[] | null }
+  | { ask: "disk"; folder: string; bytes: number; is_likely: boolean }
   | { ask: "link"; link: string; target: string }
   | ({ ask: "space" } & Outlook)
   | { ask: "door"; forward: string; has_refused: boolean }
@@ -109,7 +110,7 @@ export interface Putting {
 }
 
 export type Fields = Record<string, string | number | boolean>;
-export interface Selection { folders: string[]; skipped: string[]; patterns: string[]; upload: string; download: string }
+export interface Selection { folders: string[]; skipped: string[]; patterns: string[]; kinds?: string[]; upload: string; download: string }
 export type Settings = Fields & { keep: Fields; notify: Fields };
 export interface Saved { settings: Settings; selection: Selection | null; why: string | null; may_thin: boolean }
 

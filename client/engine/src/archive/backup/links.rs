@@ -6,7 +6,6 @@
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use potluck_proto::os::canonical;
@@ -14,6 +13,7 @@ use potluck_proto::os::canonical;
 use crate::archive::local::is_empty_folder;
 use crate::archive::patterns::Patterns;
 use crate::archive::walk::key_of;
+use crate::disks::ask_within;
 use crate::os::metadata::stat;
 use crate::os::{FileIdentity, NameBytes, mount_table, names};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
@@ -111,14 +111,11 @@ impl<'a> Links<'a> {
         let is_named = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
         let was_gap = earlier.all().iter().any(|gap| gap.kind == GapKind::Link && is_named(gap));
         let is_at_top = inside.iter().count() == 1;
-        let ((sender, answer), asked) = (mpsc::channel(), (link.to_owned(), written.clone()));
+        let asked = written.clone();
+        let question =
+            move |link: &Path| real_target(link, asked).filter(|it| !is_hidden || is_by_hand(link, it, is_at_top));
         let is_stuck = &mut self.is_stuck[usize::from(is_hidden)];
-        if !*is_stuck {
-            let target =
-                move || real_target(&asked.0, asked.1).filter(|it| !is_hidden || is_by_hand(&asked.0, it, is_at_top));
-            drop(std::thread::Builder::new().spawn(move || sender.send(target())));
-        }
-        let Ok(target) = answer.recv_timeout(if *is_stuck { Duration::ZERO } else { DEADLINE }) else {
+        let Some(target) = (!*is_stuck).then(|| ask_within(link, DEADLINE, question)).flatten() else {
             *is_stuck = true;
             return (!is_hidden || was_gap).then_some(written);
         };

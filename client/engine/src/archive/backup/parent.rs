@@ -11,7 +11,7 @@ use super::Source;
 use super::stat::stamp;
 use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
-use crate::disks::is_on_hung_disk;
+use crate::disks::MountedDisks;
 use crate::os::{NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
@@ -69,7 +69,7 @@ pub(super) fn was_mounted(entry: &Entry) -> bool {
 
 /// Whether a former mount point has gone.
 pub(super) fn is_removed(place: &Path) -> bool {
-    !is_on_hung_disk(place) && place.symlink_metadata().is_err()
+    MountedDisks::now().hung_target(place).is_none() && place.symlink_metadata().is_err()
 }
 
 /// The local path of a folder's key.

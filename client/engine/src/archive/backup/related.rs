@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::parent::{is_alike, is_within, was_mounted};
 use super::stat::if_unchanged;
-use crate::archive::walk::Found;
+use crate::archive::walk::{Found, key_of};
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::snapshot::Snapshot;
@@ -27,6 +27,8 @@ struct Other {
     reader: Reader,
     /// It is complete, and newer than the parent.
     outranks_parent: bool,
+    /// It is a predecessor's, and stands in only for the folder with this key.
+    only_for: Option<Vec<u8>>,
 }
 
 impl Related {
@@ -55,8 +57,13 @@ impl Related {
             tree: other.files.clone(),
             reader: session.reader(&state.at(other)).with_catalog(),
             outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
+            only_for: None,
         };
-        Self(related.take(MOST).map(other).collect())
+        let inherited = session.folder().known_disks().0.into_iter().filter_map(|(folder, disk)| {
+            let listed = kept.iter().find(|kept| Some(&kept.id) == disk.stand_in.as_ref())?;
+            Some(Other { outranks_parent: false, only_for: Some(key_of(&folder, true)), ..other(&listed.snapshot) })
+        });
+        Self(related.take(MOST).map(other).chain(inherited).collect())
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
@@ -65,7 +72,7 @@ impl Related {
 
     /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
-        for (number, Other { reader, .. }) in self.0.iter().enumerate() {
+        for (number, Other { reader, .. }) in self.0.iter().enumerate().filter(|(_, it)| it.only_for.is_none()) {
             match reader.get(&found.key).await {
                 Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
@@ -80,13 +87,14 @@ impl Related {
     }
 
     /// The snapshots whose version of a path counts before the parent's.
-    pub(super) fn standing_in(&self, is_in_parent: bool) -> impl DoubleEndedIterator<Item = &Reader> {
-        self.0.iter().filter(move |other| other.outranks_parent || !is_in_parent).map(|other| &other.reader)
+    pub(super) fn standing_in(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
+        let all = self.0.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
+        all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
     }
 
     /// The first of them that has a key, with its entry.
     pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
-        for reader in self.standing_in(is_in_parent) {
+        for reader in self.standing_in(key, is_in_parent) {
             if let Ok(Some(entry)) = reader.get(key).await {
                 return Some((reader, entry));
             }

@@ -16,7 +16,7 @@ use crate::archive::paths::absolute;
 use crate::archive::patterns::{Pattern, PatternError, Patterns};
 use crate::archive::upload::OpenStream;
 use crate::archive::walk::{Unreadable, Walk, key_of};
-use crate::disks::MountedDisks;
+use crate::disks::{MountedDisks, silence};
 use crate::known_paths::PathKind;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
@@ -215,7 +215,9 @@ fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf
     // Resolve `..`, which no key may contain.
     let parent = |path: &Path| path.parent().map(canonical).transpose();
     let absolute = std::path::absolute(path).map_err(|error| Unreadable { path: path.into(), error })?;
-    disks.check_answers(&absolute).map_err(|error| Unreadable { path: absolute.components().collect(), error })?;
+    if let Some(path) = disks.hung_target(&absolute) {
+        return Err(Unreadable { path, error: silence() });
+    }
     let absolute = match (parent(&absolute), absolute.file_name()) {
         (Ok(Some(parent)), Some(name)) => parent.join(name),
         _ => canonical(&absolute).map_err(|error| Unreadable { path: absolute.clone(), error })?,

@@ -50,7 +50,6 @@ impl Restore<'_> {
                 _ if !(wave.is_due)(key) => Wanted::No,
                 // The root may be the user's home folder, which keeps its owner and its mode.
                 Kind::Dir if key == above => Wanted::OnTheWay,
-                Kind::Dir => Wanted::Yes,
                 _ if (wave.diverts)(key) => {
                     taken.lock().insert(Bytes::copy_from_slice(key));
                     Wanted::No
@@ -72,8 +71,9 @@ impl Restore<'_> {
             }
         };
         let wanted = |key: &[u8], entry: &Entry| match entry.kind {
+            _ if taken.contains(key) => Wanted::Yes,
             Kind::Dir => Wanted::No,
-            _ if taken.contains(key) || (all_go_aside && (wave.is_due)(key)) => Wanted::Yes,
+            _ if all_go_aside && (wave.is_due)(key) => Wanted::Yes,
             _ => Wanted::No,
         };
         let rounds = Rounds::new(Restore { reporter, ..self }, top, aside, true).replacing_only(wave.outdated);

@@ -1,7 +1,9 @@
 //! The backups of the computer that asks, and what they lack.
 
 use crate::archive::hosts;
+use crate::computers::facts::BackupFacts;
 use crate::health::policy::OVERDUE_MS;
+use crate::nightly::Profile;
 use crate::session::{Choices, ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
@@ -18,6 +20,17 @@ pub struct Computer {
     pub gaps: Gaps,
     /// The member has said that it needs no backup.
     pub restores_only: bool,
+}
+
+/// Whether the nightly backup has gone on with other folders, as when one was unticked, or its disk has another path.
+async fn is_former_list(session: &Session, state: &State, kept: &ListedSnapshot, own: &[&ListedSnapshot]) -> bool {
+    let Some(last) = own.last().filter(|last| last.snapshot.paths != kept.snapshot.paths) else { return false };
+    let has_one_list = Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|it| it.backup().is_ok());
+    has_one_list && is_nightly(session, state, last).await && is_nightly(session, state, kept).await
+}
+
+async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -> bool {
+    matches!(Box::pin(BackupFacts::read(session, state, listed)).await, Ok(Some(_)))
 }
 
 impl Computer {
@@ -44,6 +57,8 @@ impl Computer {
             // A list that shares a path with a newer one, and is no longer backed up, has been changed into that.
             let is_replaced = paths.iter().any(|path| covered.contains(path))
                 && Some(ended_ms(kept).saturating_add(OVERDUE_MS)) < backed_up_ms;
+            let is_replaced =
+                is_replaced || (kept.snapshot.left_out > 0 && is_former_list(session, state, kept, &own).await);
             if is_replaced || paths.iter().all(|path| is_covered(path)) {
                 continue;
             }

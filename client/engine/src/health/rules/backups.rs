@@ -109,7 +109,7 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
 pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
     let Some(gaps) = facts.computer.as_ref().map(|it| &it.gaps).or(journal.map(|it| &it.gaps)) else { return };
-    for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::LeftOut] {
+    for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::Rotten, ProblemKind::LeftOut] {
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| Cause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
@@ -120,6 +120,7 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
                 let free = human::size(room);
                 format!("The next backup tries again, and about {free} are free now. {}", facts.ways_to_room())
             }
+            _ if kind == ProblemKind::Rotten => "Put the sound version back, and have the disk checked.".into(),
             _ => "You can mend each gap, or accept it.".into(),
         };
         list.add(kind, format!("this computer's last backup has a gap: {text}"))

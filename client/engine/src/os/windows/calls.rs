@@ -34,6 +34,12 @@ pub(super) fn set_basic(file: &File, basic: FILE_BASIC_INFO) -> io::Result<()> {
     })
 }
 
+pub(super) fn drive_type(letter: u8) -> u32 {
+    let root = [letter, b':', b'\\', 0].map(u16::from);
+    // SAFETY: the name ends in a zero.
+    unsafe { windows_sys::Win32::Storage::FileSystem::GetDriveTypeW(root.as_ptr()) }
+}
+
 pub(crate) fn uptime() -> std::time::Duration {
     // SAFETY: it takes nothing.
     std::time::Duration::from_millis(unsafe { windows_sys::Win32::System::SystemInformation::GetTickCount64() })

@@ -69,7 +69,9 @@ impl KeptCopy {
     /// Whether some disk is mounted where its own was.
     #[must_use]
     pub fn has_disk_in_place(&self) -> bool {
-        self.mount_point.as_ref().is_some_and(|point| MountedDisks::now().kind_at(point) == Some(DiskKind::Local))
+        self.mount_point
+            .as_ref()
+            .is_some_and(|point| MountedDisks::now().kind_at(point).is_some_and(DiskKind::is_device))
     }
 
     /// Whether it is time to plug its disk in.
@@ -128,11 +130,29 @@ impl Copies {
     /// Notes which disk is at a copy's path now.
     pub fn note_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
         let own = potluck_proto::os::canonical(vault.of_computer())?;
+        let mounted = MountedDisks::now();
+        vault.change_known_disks(|known| known.note(path, &own, true, &mounted))?;
         Self::change(vault, |all| {
             let Some(kept) = all.get_mut(path) else { return };
             kept.turn_to(disk, now_ms);
-            kept.mount_point = MountedDisks::now().separate_mount(path, &own);
+            kept.mount_point = mounted.separate_mount(path, &own);
         })
+    }
+
+    /// Gives each copy whose disk is mounted elsewhere its new path.
+    pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
+        for old in Self::of(vault).all.keys() {
+            let moved = vault.known_disks().moved(old, &MountedDisks::now());
+            let Some(new) = moved.filter(|new| !Self::of(vault).all.contains_key(new)) else { continue };
+            vault.note_moved_folder(old, &new)?;
+            Self::change(vault, |all| all.remove(old).map(|kept| all.insert(new, kept)))?;
+        }
+        Ok(())
+    }
+
+    /// Notes that a copy has no complete state any more.
+    pub(in crate::session) fn note_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
+        Self::change(vault, |all| all.get_mut(path).into_iter().for_each(|kept| kept.updated_ms = None))
     }
 
     /// Notes that an update has found damage.

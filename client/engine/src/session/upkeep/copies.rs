@@ -1,8 +1,9 @@
 //! Brings a copy up to date, and mends it from the cluster.
 //!
 //! The state is written last, and a stripe is deleted only after all states that need it. So each state that a copy
-//! has can be restored, wherever an update has ended.
+//! has can be restored, wherever an update has ended. Only a person can ask to free a full disk at the last one's cost.
 
+mod freeing;
 pub(in crate::session) mod giving_back;
 pub(in crate::session) mod reading;
 
@@ -71,6 +72,8 @@ pub struct UpdateOptions {
     pub verifies_all: bool,
     /// It follows a vault that has given up lost data.
     pub accepts_loss: bool,
+    /// It first deletes what only earlier states need, however young they are.
+    pub frees: bool,
 }
 
 /// What an update has done. The numbers count stripes.
@@ -119,7 +122,7 @@ struct Update<'a> {
 pub(in crate::session) async fn update(
     session: &Session,
     copy: &CopyFolder,
-    UpdateOptions { verifies_all, accepts_loss }: UpdateOptions,
+    UpdateOptions { verifies_all, accepts_loss, frees }: UpdateOptions,
     progress: &Progress,
 ) -> Result<Updated, UpdateError> {
     let (update, vault, mut done) = (Update { session, copy, progress }, session.vault_id(), Updated::default());
@@ -153,7 +156,10 @@ pub(in crate::session) async fn update(
     if lost_heads.is_empty() && has_nodes {
         let until_ms = session.now_ms().saturating_sub(session.guard().delay.max(LEAST_DELAY).as_millis() as u64);
         let unneeded = &present - &stripes;
-        let expired = update.on_disk(PASS_DEADLINE, move |copy| copy.expire(until_ms, &unneeded)).await?;
+        let expired = match frees {
+            true => update.free(&stripes - &present, unneeded).await?,
+            false => update.on_disk(PASS_DEADLINE, move |copy| copy.expire(until_ms, &unneeded)).await?,
+        };
         done.deleted = expired.iter().filter(|stripe| present.remove(stripe)).count() as u64;
     }
     let kept = &present & &stripes;
@@ -161,7 +167,10 @@ pub(in crate::session) async fn update(
     if has_nodes {
         update.give_back(&kept - &damaged, (&lost_heads, newest_sweep(&heads)), &mut done).await?;
     }
-    let lost = update.fetch(&(&stripes - &kept) | &damaged, &footprint, &mut done).await?;
+    let lost = match update.fetch(&(&stripes - &kept) | &damaged, &footprint, &mut done).await {
+        Err(why) if frees && done.deleted > 0 => return Err(CopyError::after_freeing(&why).into()),
+        lost => lost?,
+    };
     (done.lost, done.mended) = (lost.len() as u64, damaged.difference(&lost).count() as u64);
     // A damaged file stays, as most of its chunks may be sound.
     stripes.retain(|stripe| present.contains(stripe) || !lost.contains(stripe));

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use potluck_engine::disks::MountedDisks;
 use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::backups::typed;
@@ -17,9 +18,9 @@ use crate::session::home::expanded;
 const LIMIT: u64 = 512 << 20;
 
 /// Reads one path per line.
-pub(super) fn lines(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn lines(file: &Path, disks: &MountedDisks) -> anyhow::Result<Vec<PathBuf>> {
     match open(file).and_then(|source| Text::read(source, LIMIT)) {
-        Ok(list) => Ok(list.all_lines().filter_map(meant).collect()),
+        Ok(list) => Ok(list.all_lines().filter_map(|line| meant(line, disks)).collect()),
         Err(why @ TextError::Nul(_)) => {
             Err(Usage(format!("{}: {why}. --files-from-raw reads what 'find -print0' writes", human::path(file)))
                 .into())
@@ -47,22 +48,22 @@ fn path(bytes: &[u8]) -> PathBuf {
 }
 
 /// The path on a line. An existing path is taken literally, even if it begins with `#` or ends in a blank.
-fn meant(line: Line<'_>) -> Option<PathBuf> {
+fn meant(line: Line<'_>, disks: &MountedDisks) -> Option<PathBuf> {
     // The names of macOS folder icons end in a carriage return, which was stripped with the line ending.
     let mut exact = [path(line.raw), path(&[line.raw, b"\r"].concat())].into_iter();
-    exact.find(|path| is_there(path)).or_else(|| {
+    exact.find(|path| disks.hung_target(path).is_some() || is_there(path)).or_else(|| {
         let bare = line.as_str().map_or(line.bytes, |line| text::unquoted(line).as_bytes());
-        (!line.bytes.starts_with(b"#")).then(|| spelled(&path(bare)))
+        (!line.bytes.starts_with(b"#")).then(|| spelled(&path(bare), disks))
     })
 }
 
 /// Finds a typed path on disk: expands `~`, and tries both Unicode forms of letters like `ü`.
-pub(super) fn spelled(typed: &Path) -> PathBuf {
-    // Such a path has no other spelling, so its disk is not asked, which may hang.
-    if typed.as_os_str().is_ascii() {
+pub(super) fn spelled(typed: &Path, disks: &MountedDisks) -> PathBuf {
+    // A path in ASCII has no other spelling.
+    if typed.as_os_str().is_ascii() || disks.hung_target(&expanded(typed.into())).is_some() {
         return expanded(typed.into());
     }
-    if crate::archive::is_on_hung_disk(typed) || is_there(typed) {
+    if is_there(typed) {
         return typed.into();
     }
     expanded(typed.into()).iter().fold(PathBuf::new(), |folder, name| {

@@ -170,7 +170,7 @@ impl Pass<'_> {
             if size.is_none() {
                 let is_in_parent = parent.get(&folder).await?.is_some();
                 (bytes, is_stored) = (parent.size_below(&folder).await?, is_stored || is_in_parent);
-                for other in self.related.standing_in(is_in_parent).rev() {
+                for other in self.related.standing_in(&folder, is_in_parent).into_iter().rev() {
                     let (mut scan, mut copied) = (other.scan(folder.clone()), 0_u64);
                     // A part that cannot be read is no stand-in, and no reason to fail.
                     while let Ok(Some((key, entry))) = scan.next().await {

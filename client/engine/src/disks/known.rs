@@ -1,0 +1,83 @@
+//! The disks of a computer's kept folders and copies. Layout: FORMAT.md, "A computer's set-up".
+//!
+//! A folder counts as moved only while it is missing, and its disk shows it at another mount point. So a new disk that
+//! takes the place of an old one keeps the folder, wherever the old one is plugged in.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{DiskKind, MountedDisks};
+
+/// Most disks that are remembered for a folder at which several take turns.
+const IN_TURN: usize = 4;
+
+/// Where a folder lies that is not on the computer's own disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FolderOnDisk {
+    /// Its path from the top of the disk.
+    inside: PathBuf,
+    /// The identities of its disks, the last one first. Not every disk has one.
+    ids: Vec<String>,
+    /// It is not built into the computer, so it has probably outlived that.
+    pub(crate) is_external: bool,
+    /// A snapshot of this computer's predecessor that has the folder, until its disk has been here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stand_in: Option<String>,
+}
+
+impl FolderOnDisk {
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        !self.ids.is_empty() && self.ids == other.ids && self.inside == other.inside
+    }
+}
+
+/// By the folders' local paths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct KnownDisks(pub(crate) BTreeMap<PathBuf, FolderOnDisk>);
+
+impl MountedDisks {
+    /// Whether a folder is missing, or is empty as a bare mount point is. One that hangs is not.
+    pub(crate) fn lacks(&self, folder: &Path) -> bool {
+        self.hung_target(folder).is_none()
+            && (!folder.exists() || folder.read_dir().is_ok_and(|mut names| names.next().is_none()))
+    }
+}
+
+impl KnownDisks {
+    /// Notes the disk that a folder lies on now, unless the `own` folder lies there too. If disks `take_turns` at the
+    /// folder, the earlier ones stay known.
+    pub(crate) fn note(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
+        let Some(point) = mounted.separate_mount(folder, own) else { return };
+        let id = mounted.identity_at(&point);
+        // This spares a sleeping disk from being woken.
+        let is_known = self.0.get(folder).is_some_and(|it| it.ids.first() == id.as_ref() && it.stand_in.is_none());
+        if is_known || mounted.lacks(folder) {
+            return;
+        }
+        let earlier = self.0.remove(folder).filter(|_| take_turns && id.is_some()).unwrap_or_default().ids;
+        let others = earlier.into_iter().filter(|other| Some(other) != id.as_ref());
+        let disk = FolderOnDisk {
+            inside: folder.strip_prefix(&point).unwrap_or(folder).into(),
+            ids: id.clone().into_iter().chain(others).take(IN_TURN).collect(),
+            is_external: mounted.kind_at(&point) != Some(DiskKind::Fixed),
+            stand_in: None,
+        };
+        self.0.insert(folder.into(), disk);
+    }
+
+    /// The new path of a folder whose disk is mounted elsewhere.
+    pub(crate) fn moved(&self, folder: &Path, mounted: &MountedDisks) -> Option<PathBuf> {
+        let FolderOnDisk { inside, ids, .. } = self.0.get(folder).filter(|disk| !disk.ids.is_empty())?;
+        let is_its_disk = |point: &&PathBuf| mounted.identity_at(point).is_some_and(|id| ids.contains(&id));
+        let places = mounted.mount_points().filter(is_its_disk).map(|point| point.join(inside).components().collect());
+        let places = Vec::<PathBuf>::from_iter(places);
+        if places.is_empty() || places.iter().any(|place| place == folder) || !mounted.lacks(folder) {
+            return None;
+        }
+        places.into_iter().find(|place| place.to_str().is_some() && !mounted.lacks(place))
+    }
+}

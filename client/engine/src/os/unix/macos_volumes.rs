@@ -1,0 +1,39 @@
+//! The mounted file systems of macOS. `volumes.rs` says what each function is for.
+
+#![expect(unsafe_code, reason = "rustix does not wrap getfsstat")]
+
+use std::time::UNIX_EPOCH;
+
+use crate::os::Volume;
+
+/// Most mounts that are listed.
+const MOUNTS: usize = 256;
+
+fn text(letters: &[libc::c_char]) -> String {
+    let bytes = letters.iter().take_while(|letter| **letter != 0).map(|letter| letter.cast_unsigned());
+    String::from_utf8_lossy(&Vec::from_iter(bytes)).into()
+}
+
+pub(crate) fn all() -> Vec<Volume> {
+    let mut mounts = Vec::<libc::statfs>::with_capacity(MOUNTS);
+    let bytes = (MOUNTS * size_of::<libc::statfs>()) as libc::c_int;
+    // SAFETY: the buffer has so many bytes, and the call returns how many entries it has filled.
+    unsafe {
+        let count = libc::getfsstat(mounts.as_mut_ptr(), bytes, libc::MNT_NOWAIT);
+        mounts.set_len(usize::try_from(count).unwrap_or(0).min(MOUNTS));
+    }
+    let volume = |mount: &libc::statfs| Volume {
+        path: text(&mount.f_mntonname).into(),
+        file_system: text(&mount.f_fstypename),
+        source: text(&mount.f_mntfromname),
+        subfolder: String::new(),
+        is_removable: text(&mount.f_mntonname).starts_with("/Volumes/"),
+    };
+    mounts.iter().map(volume).collect()
+}
+
+/// The time of its formatting, which FAT does not keep.
+pub(crate) fn identity(volume: &Volume) -> Option<String> {
+    let top = ["apfs", "hfs"].contains(&volume.file_system.as_str()).then(|| volume.path.metadata())?;
+    Some(top.ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
+}

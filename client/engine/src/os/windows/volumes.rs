@@ -1,0 +1,24 @@
+//! The drives that have a letter.
+
+use windows_sys::Win32::System::WindowsProgramming::{DRIVE_FIXED, DRIVE_REMOTE, DRIVE_REMOVABLE};
+
+use super::{calls, metadata};
+use crate::os::{FileIdentity, Volume};
+
+pub(crate) fn all() -> Vec<Volume> {
+    let drive = |letter: u8| {
+        let kind = calls::drive_type(letter);
+        [DRIVE_FIXED, DRIVE_REMOTE, DRIVE_REMOVABLE].contains(&kind).then(|| Volume {
+            path: format!(r"{}:\", char::from(letter)).into(),
+            file_system: if kind == DRIVE_REMOTE { "cifs".into() } else { String::new() },
+            is_removable: kind == DRIVE_REMOVABLE,
+            ..Volume::default()
+        })
+    };
+    (b'C'..=b'Z').filter_map(drive).collect()
+}
+
+/// Its serial number.
+pub(crate) fn identity(volume: &Volume) -> Option<String> {
+    Some(metadata::stat(&volume.path).ok()?.dev()).filter(|serial| *serial != 0).map(|serial| format!("{serial:x}"))
+}
