@@ -558,6 +558,9 @@ case_the_node_becomes_a_service_and_so_does_the_agent() {
     mkdir -p ann/Photos
     SUDO_USER=ann ends 2 as ann potluck found --yes --sheet ann.txt
     says 'without sudo'
+    install -d -m 750 /run/media/ann/Disk /run/media/ann
+    ends 1 as ann potluck found --yes --sheet ann.txt --disk /run/media/ann/Disk
+    says 'cannot enter.*below /mnt'
     mkdir 'a disk' buffers
     echo 99999999 >buffers/rmem_max
     echo 212992 >buffers/wmem_max

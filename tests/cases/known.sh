@@ -53,6 +53,27 @@ case_the_way_into_the_trash_is_a_loss_and_the_way_out_is_none() {
     same "$(potluck agent log | grep -c '12 files were deleted or rewritten')" 1
 }
 
+# tags TEXT: twelve photos with that text before the picture, in the nightly backup and among the present files.
+tags() {
+    for n in {1..12}; do printf '\xff\xd8\xff\xe1\x01\x02%250s%6s\xff\xda' "$1" "$n" | cat - picture >"f/$n.jpg"; done
+    potluck agent work
+    potluck put -r f /
+}
+
+case_tagging_photos_is_no_loss_and_scrambling_their_start_is_one() {
+    vault
+    keeps_f
+    touch keys/default/agent.toml
+    head -c 100k /dev/urandom >picture
+    tags none
+    tags holiday
+    ends 8 potluck status
+    never_says 'deleted or rewritten'
+    potluck agent work
+    tags "$(head -c 2k /dev/urandom | tr -d '\0')"
+    same "$(potluck status --json | grep -oE '"kind":"(deleted|shrunk)"' | sort -u | wc -l)" 2
+}
+
 case_a_mounted_cloud_is_named_and_entered_only_once_it_is_chosen() {
     needs root mounts bindfs
     vault
@@ -110,6 +131,10 @@ case_a_hung_share_is_a_gap_and_the_rest_is_stored() {
     potluck run named.toml &
     others+=($!)
     potluck backup f/NAS/Bücher h &
+    others+=($!)
+    ln -s f/NAS/film link
+    printf '%s\n' link f/NAS/Bücher g >list
+    potluck backup --files-from list &
     others+=($!)
     potluck backup f g --exclude-path "$here/f/NAS"
     ends 3 potluck backup f

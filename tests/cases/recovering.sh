@@ -20,6 +20,61 @@ case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     [ ! -e home/kate/Documents/letter.txt ]
 }
 
+# plugs FOLDER, unplugs FOLDER: as a desktop does with Cat's disk.
+plugs() { mkdir -p "$1" && mount -o loop disk.image "$1"; }
+unplugs() { umount "$1" && rmdir "$1"; }
+keeps() { at kate potluck dump latest "$here/$1" | grep .; }
+
+case_a_disk_that_has_survived_stays_in_the_backup_and_is_known_at_another_place() {
+    needs mkfs.ext4
+    club
+    mkfs.ext4 -q -E root_owner=65534:65534 disk.image 16M
+    plugs media/cat/Disk || skip "needs a loop device"
+    house cat
+    house kate
+    has cat Docs/letter 'Dear all'
+    has cat "$here/media/cat/Disk/Photos/old.jpg" old
+    has cat "$here/media/cat/Disk/Photos/private/diary" secret
+    at cat sh -c "seq 12 | split -l1 -d - '$here/media/cat/Disk/Photos/scan'"
+    joins cat --no-backup --folder Docs --folder "$here/media/cat/Disk/Photos"
+    sed -i "s|^exclude-path = \[|&\"$here/media/cat/Disk/Photos/private\", |" home/cat/keys/default/nightly.toml
+    at cat potluck copy "$here/media/cat/Disk/Copy"
+    backs_up cat
+    loses cat
+    unplugs media/cat/Disk
+    ends 0 typing kate 'Which one' '' stolen '' 'still have that disk' yes Begin '' \
+        -- potluck recover --sheet "$here/cat.txt"
+    silent find home/kate -name old.jpg
+    eventually eval "at kate potluck snapshots | grep kate-pc"
+    keeps media/cat/Disk/Photos/old.jpg
+    ends 3 at kate potluck gaps
+    plugs media/kate/Disk1
+    has kate "$here/media/kate/Disk1/Photos/new.jpg" new
+    rm media/kate/Disk1/Photos/scan*
+    at kate potluck agent now
+    eventually eval "grep '12 files were deleted' <(at kate potluck status)"
+    keeps media/kate/Disk1/Photos/new.jpg
+    ends 1 keeps media/kate/Disk1/Photos/private/diary
+    ends 0 at kate potluck gaps
+    eventually eval "grep kate/Disk1/Copy <(at kate potluck status)"
+}
+
+case_a_repository_is_not_mixed_into_a_new_clone() {
+    needs git
+    club
+    for name in cat kate; do
+        house $name
+        at $name git init -q -b "$name" site
+        at $name git -C site -c user.name=$name -c user.email=$name@example.org commit --allow-empty -m "by $name"
+    done
+    at cat git -C site gc
+    joins cat --folder site
+    loses cat
+    at kate potluck recover --yes --sheet "$here/cat.txt"
+    same "$(at kate git -C site log --all --format=%s)" 'by kate'
+    same "$(at kate git -C "$here/home/kate/From cat-pc "*/site log --all --format=%s)" 'by cat'
+}
+
 case_a_copy_spares_the_download_and_the_club_adds_what_is_newer() {
     club
     install -d -o 65534 disk

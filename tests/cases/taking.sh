@@ -99,6 +99,33 @@ case_several_disks_are_one_machine() {
     silent find ann/keys -name '*.dropped'
 }
 
+case_a_node_moves_to_a_larger_disk_although_it_is_killed() {
+    needs root mounts
+    for disk in tiny:20M old:600M new:900M; do mkdir ${disk%:*}; mount -t tmpfs -o size=${disk#*:} disk ${disk%:*}; done
+    enters ann 4811 200MB found
+    noise ann/f/film 30M
+    as ann put ann/f/film /
+    as ann join --yes --no-backup --disk old
+    noise ann/f/song 9M
+    as ann put ann/f/song /
+    ends 1 as ann join --yes --disk tiny --move
+    says 'Nothing was moved'
+    as ann join --yes --no-backup --disk new --move
+    eventually eval 'ls new/potluck-shards/*.segment | sed -n 3p | grep .'
+    kill -9 "$(<ann/keys/.node.pid)"
+    as ann node disks | grep 'have to move'
+    eventually as ann join --yes --no-backup
+    eventually test ! -e old/potluck-shards
+    umount old
+    silent find ann/keys -name '*.segment' -o -name '*.dropped'
+    as ann put ann/f/song /again
+    kill "$(<ann/keys/.node.pid)"
+    eventually as ann node fsck
+    as ann join --yes --no-backup
+    as ann cat film | cmp - ann/f/film
+    as ann cat song | cmp - ann/f/song
+}
+
 case_a_disk_is_tried_before_the_token_is_used_and_rebuilt_when_it_is_dropped() {
     enters ann 4811 100MB found
     token=$(as ann invite bob)

@@ -7,6 +7,7 @@
 mod computers;
 mod databases;
 mod folder;
+mod habits;
 mod judge;
 mod problems;
 
@@ -115,6 +116,8 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             23..=25 => desk.processes.ahead_ms = DAY_MS * [-9000, -40, 100, 4000][rng.random_range(0..4)],
             26 | 27 => off_until = day + rng.random_range(2..9),
             28..=33 => closes_after_ms = Some(rng.random_range(1..1500)),
+            34 => folder.begin(Trouble::Server)?,
+            35 | 36 => folder.begin(Trouble::Rot)?,
             _ => {}
         }
         if day >= off_until {

@@ -11,8 +11,8 @@ use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
-use super::ROOM;
 use super::databases::Database;
+use super::{ROOM, habits};
 use crate::life::members::text;
 use crate::vaults::noise;
 
@@ -32,6 +32,10 @@ pub(super) enum Trouble {
     Films,
     /// A program rewrites a large file all the time.
     RestlessFile,
+    /// A database server runs in the home folder.
+    Server,
+    /// A photo has other bytes, but its old size and time.
+    Rot,
 }
 
 /// One version of a file. Its bytes follow from these numbers.
@@ -94,6 +98,7 @@ impl Folder {
         for (place, count) in [("home/Letters", 25), ("home/Photos", 25), ("disk/Archive", 5), ("music", 3)] {
             (0..count).try_for_each(|_| folder.add(place, 600))?;
         }
+        folder.write(folder.place_of(Trouble::Rot), 3000)?;
         Ok(folder)
     }
 
@@ -128,6 +133,8 @@ impl Folder {
             Trouble::Download => "home/Downloads",
             Trouble::Films => "home/Films",
             Trouble::RestlessFile => "home/Machines",
+            Trouble::Server => "home/Immich",
+            Trouble::Rot => "home/Scans/file-0.jpg",
         })
     }
 
@@ -148,6 +155,7 @@ impl Folder {
             self.add("home/Films", ROOM / 16)?;
             self.below("home/Films").iter().rev().skip(2).try_for_each(|path| self.remove(path))?;
         }
+        habits::leave_traces(&self.top, day)?;
         Ok(self.databases.iter().try_for_each(Database::write)?)
     }
 
@@ -167,6 +175,11 @@ impl Folder {
             Trouble::Download => self.add("home/Downloads", ROOM + (1 << 20)),
             Trouble::Films => Ok(()),
             Trouble::RestlessFile => self.write(place.join("image"), 40_000),
+            Trouble::Server => {
+                fs::create_dir_all(place.join("pg_twophase"))?;
+                fs::write(place.join("postmaster.pid"), "1")
+            }
+            Trouble::Rot => habits::flip_a_bit(&place),
         }
     }
 
@@ -178,8 +191,11 @@ impl Folder {
 
     fn end(&mut self, trouble: Trouble) -> std::io::Result<()> {
         let place = self.place_of(trouble);
-        if trouble == Trouble::AbsentDisk {
-            return fs::rename(self.top.join("drawer"), self.top.join("disk"));
+        match trouble {
+            Trouble::AbsentDisk => return fs::rename(self.top.join("drawer"), self.top.join("disk")),
+            Trouble::Server => return fs::remove_dir_all(place),
+            Trouble::Rot => return habits::flip_a_bit(&place),
+            _ => {}
         }
         self.below(&text(&place)).iter().try_for_each(|path| self.remove(path))?;
         if trouble == Trouble::Link { fs::remove_file(place) } else { Ok(()) }
@@ -187,7 +203,13 @@ impl Folder {
 
     pub(super) fn delete_many(&mut self) -> std::io::Result<()> {
         let count = self.rng.random_range(3..30);
-        self.below("home/Photos").iter().take(count).try_for_each(|path| self.remove(path))
+        let trash = self.top.join("home/.local/share/Trash/files");
+        fs::create_dir_all(&trash)?;
+        for path in self.below("home/Photos").iter().take(count) {
+            self.files.remove(path);
+            fs::rename(path, trash.join(path.file_name().unwrap_or_default()))?;
+        }
+        Ok(())
     }
 
     /// Malware overwrites all letters, and may rename them.
@@ -218,7 +240,10 @@ impl Folder {
 
     pub(super) fn profile(&self) -> String {
         let places = ["home", "disk/Archive", "music"].map(|place| text(&self.top.join(place)));
-        format!("[backup]\npaths = {:?}\n", &places[..2 + usize::from(self.keeps_music)])
+        format!(
+            "[backup]\nexclude-kind = ['trash', 'caches']\npaths = {:?}\n",
+            &places[..2 + usize::from(self.keeps_music)]
+        )
     }
 
     pub(super) fn expected(&self) -> anyhow::Result<Expected> {

@@ -94,7 +94,8 @@ impl Judge {
             let has_cause = match &cause[..] {
                 "well" => self.year.notices.iter().any(|(_, cause)| cause != "well"),
                 "failed" => had(0, Trouble::AbsentDisk),
-                "left-out" => had(0, Trouble::Link) || had(0, Trouble::RestlessFile),
+                "left-out" => had(0, Trouble::Link) || had(0, Trouble::RestlessFile) || had(0, Trouble::Server),
+                "rotten" => had(0, Trouble::Rot),
                 "room" => had(0, Trouble::Download) || room < ROOM / 4,
                 "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
                 // One reminder follows.
@@ -178,12 +179,15 @@ impl Judge {
         if let Some(path) = lacking.iter().find(|file| self.told_on < Some(since(file))) {
             self.fault("a file is lacking, and no notice has come", text(path));
         }
-        let in_doubt = [Trouble::AbsentDisk, Trouble::RestlessFile];
+        let in_doubt = [Trouble::AbsentDisk, Trouble::RestlessFile, Trouble::Server, Trouble::Rot];
         let named = Vec::from_iter(gaps.as_array().into_iter().flatten().filter_map(|gap| gap["path"].as_str()));
         match lacking.iter().find(|path| !named.iter().any(|gap| path.starts_with(gap))) {
             _ if self.wrong_clock_on == Some(self.day) => {}
             Some(path) if answer["answer"] == "yes" => self.fault("a file is lacking under a Yes", text(path)),
             Some(path) => self.fault("a file is lacking, and status does not name it", text(path)),
+            None if folder.troubles.contains_key(&Trouble::Server) && answer["answer"] == "yes" => {
+                self.fault("a running database is stored under a Yes", answer.to_string())
+            }
             None if lacking.is_empty() == (answer["answer"] == "yes") => {}
             None if self.has_laptop_stopped() && answer["answer"] == "careful" => {}
             // These are in doubt even if the backup happens to have them whole.

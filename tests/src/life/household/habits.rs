@@ -1,0 +1,39 @@
+//! What programs do beside the member's files. None of it is worth a notice, apart from rot.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::vaults::noise;
+
+/// Packages are installed and removed, and now and then all pictures on the disk get new tags.
+pub(super) fn leave_traces(top: &Path, day: u32) -> io::Result<()> {
+    let write = |path: &Path, bytes: &[u8]| {
+        fs::write(path, bytes)?;
+        File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_secs(day.into()))
+    };
+    let modules = top.join("home/Site/node_modules");
+    match day % 20 {
+        0 if top.join("disk").exists() => (0..12).try_for_each(|number| {
+            let picture =
+                [b"\xff\xd8\xff\xe1\0\x06", &day.to_be_bytes()[..], b"\xff\xda", &noise(number, 2000)].concat();
+            write(&top.join(format!("disk/Archive/{number}.jpg")), &picture)
+        }),
+        5 => {
+            fs::create_dir_all(&modules)?;
+            (0..40).try_for_each(|number| write(&modules.join(format!("{number}.js")), &noise(number, 50)))
+        }
+        8 => fs::remove_dir_all(modules),
+        _ => Ok(()),
+    }
+}
+
+/// The file keeps its size and its time.
+pub(super) fn flip_a_bit(path: &Path) -> io::Result<()> {
+    let modified = path.metadata()?.modified()?;
+    let mut bytes = fs::read(path)?;
+    bytes[1500] ^= 1;
+    fs::write(path, bytes)?;
+    File::open(path)?.set_modified(modified)
+}
