@@ -539,8 +539,10 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
     if !place(core, view, &slow, piece, to).await {
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }
-    // The next pass counts this copy too, but on a slow line that is hours away.
-    core.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
+    // The holder that is first in the walk is charged. The next pass finds the same, but on a slow line hours later.
+    if view.ring.walk_stripe(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node)) == Some(to) {
+        core.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
+    }
     core.metrics.rebalanced_shards.inc();
     tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
     Sent::Taken

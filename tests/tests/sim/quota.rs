@@ -206,6 +206,6 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let used = session.cluster().used(vault).await.unwrap();
-        assert!(used < before + before / 10, "seed {}: {before} bytes have become {used}", seed());
+        assert!(used.abs_diff(before) < before / 10, "seed {}: {before} bytes have become {used}", seed());
     });
 }
