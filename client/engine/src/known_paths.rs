@@ -34,6 +34,8 @@ const TABLE: [(PathKind, &[&str]); 6] = [
         ".Trash", ".Trashes", "$RECYCLE.BIN", "$Recycle.Bin",
         // Synology, QNAP, Samba and Unraid
         "#recycle", "@Recycle", ".recycle", ".Recycle.Bin",
+        // Each disk with ext4 has this, and only root can read it.
+        "lost+found",
     ]),
     (PathKind::Cache, &[
         ".cache", ".var/app/*/cache", ".npm/_cacache", "Library/Caches", ".Spotlight-V100", ".fseventsd", ".@__thumb",
