@@ -2,6 +2,7 @@
 
 #![cfg_attr(not(feature = "embedded"), allow(dead_code, unused_imports, reason = "some are only for a node"))]
 
+pub(crate) mod drive;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]

@@ -9,6 +9,7 @@ mod guiding;
 mod lan;
 mod putting;
 pub(crate) mod selection;
+mod storage;
 pub(crate) mod thumbnail;
 mod visit;
 
@@ -29,6 +30,8 @@ use potluck_web::{Bounded, Limits, Line, look};
 use tokio::net::TcpListener;
 
 use self::lan::Lan;
+#[cfg(feature = "embedded")]
+pub(crate) use self::visit::Key;
 use self::visit::Visit;
 use crate::machine::agent_folder::{AgentFolder, is_same};
 use crate::session::Home;
@@ -46,7 +49,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 18] = [
+const ASSETS: [(&str, &str, &str); 23] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -63,6 +66,11 @@ const ASSETS: [(&str, &str, &str); 18] = [
     ("/settings.js", SCRIPT, include_str!("page/web/settings.js")),
     ("/setup.js", SCRIPT, include_str!("page/web/setup.js")),
     ("/club.js", SCRIPT, include_str!("page/web/club.js")),
+    ("/doors.js", SCRIPT, include_str!("page/web/doors.js")),
+    ("/errand.js", SCRIPT, include_str!("page/web/errand.js")),
+    ("/nights.js", SCRIPT, include_str!("page/web/nights.js")),
+    ("/plain.js", SCRIPT, include_str!("page/web/plain.js")),
+    ("/storage.js", SCRIPT, include_str!("page/web/storage.js")),
     ("/copies.js", SCRIPT, include_str!("page/web/copies.js")),
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
 ];

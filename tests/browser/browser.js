@@ -36,6 +36,22 @@ export async function says(page, id, hasText) {
   });
 }
 
+// Reaches an element by the keyboard alone, and presses a key there.
+export async function press(target, key = "Enter") {
+  await target.waitFor();
+  for (let steps = 0; !(await target.evaluate((it) => it === document.activeElement)); steps++) {
+    assert(steps < 400, "the keyboard does not get there");
+    const isBefore = await target.evaluate((it) => it.compareDocumentPosition(document.activeElement) === 4);
+    await target.page().keyboard.press(isBefore ? "Shift+Tab" : "Tab");
+  }
+  await target.page().keyboard.press(key);
+}
+
+// Outside the folded details there is no command, flag, hex id or error of the system.
+export async function isPlain(page) {
+  assert.doesNotMatch(await page.innerText("body"), /\bpotluck [a-z]|\s--[a-z]|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|os error|[Dd]-?[Bb]us/);
+}
+
 // Each view is "light" or "dark", and may end in "-phone".
 export async function inspect(page, name, ...views) {
   if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axe.source);

@@ -26,7 +26,7 @@ async function time(what, selector, count, click, part = "") {
   await page.getByRole("link", { name: "Find files" }).click();
   await page.locator("#grid li").first().waitFor();
   await page.locator("#part").fill(part);
-  const ms = await page.getByRole("button", { name: click }).evaluate(async (button, [selector, count]) => {
+  const ms = await page.getByRole(click === "Storage" ? "link" : "button", { name: click }).evaluate(async (button, [selector, count]) => {
     const begun = performance.now();
     button.click();
     do await new Promise(requestAnimationFrame); while (document.querySelectorAll(selector).length < count);
@@ -46,6 +46,8 @@ if (process.argv[3] === "million") {
     for (let file = 1; file <= 100; file++) fs.writeFileSync(at(`files/part${night % 10}/file-${night % 10}-${file * 997}.txt`), `${night}`);
     potluck("backup", "files");
   }
+  await time("Storage's map", "#map .patch", 1, "Storage");
+  await time("Storage's old versions", "#ages div", 3, "Storage");
   await time("a folder of 100,000 files", "#grid li", 100, "part7");
   for (const [what, part] of [["a common name", "123"], ["the last name", "9-99999"], ["a name in the oldest snapshot", "5-1.txt"]]) {
     await time(`the first hit of ${what}`, "#grid li", 1, "Search", part);

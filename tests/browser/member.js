@@ -7,7 +7,7 @@ import fs from "node:fs";
 import { createServer, get } from "node:http";
 import { dirname, join } from "node:path";
 import { after, test } from "node:test";
-import { FOREIGN, browser, inspect, open, says } from "./browser.js";
+import { FOREIGN, browser, inspect, open, press, says } from "./browser.js";
 import * as media from "./media.js";
 import { eventually, folder, potluck, run, setUp, start } from "./nodes.js";
 
@@ -40,17 +40,6 @@ const button = (name) => page.getByRole("button", { name });
 const label = (name) => page.getByLabel(name, { exact: true });
 const tab = (name) => page.getByRole("link", { name });
 const names = () => page.locator("#grid bdi").allInnerTexts();
-
-// Reaches an element by the keyboard alone, and presses a key there.
-async function press(target, key = "Enter") {
-  await target.waitFor();
-  for (let steps = 0; !(await target.evaluate((it) => it === document.activeElement)); steps++) {
-    assert(steps < 400, "the keyboard does not get there");
-    const isBefore = await target.evaluate((it) => it.compareDocumentPosition(document.activeElement) === 4);
-    await page.keyboard.press(isBefore ? "Shift+Tab" : "Tab");
-  }
-  await page.keyboard.press(key);
-}
 
 async function search(part, said = "found") {
   await label("A part of the name").fill(part);
@@ -133,7 +122,7 @@ test("a device is added and revoked with the words", async () => {
   await says(page, "devices-said", "needs the 24 words");
   await typeWords();
   await press(button("Add a device"));
-  await says(page, "devices-said", "potluck vault join");
+  await says(page, "devices-said", "another computer of mine");
   await typeWords();
   await press(button("Revoke nas"));
   await inspect(page, "my-question", "light-phone");
@@ -165,6 +154,7 @@ test("an earlier day's photo is put back in six clicks", async () => {
   // A mouse needs two clicks for this.
   await page.locator("#day").selectOption({ index: 1 });
   await button("Photos").click();
+  await button("IMG_4107").scrollIntoViewIfNeeded();
   const shapes = () => page.locator("#grid img").evaluateAll((all) => all.map((it) => `${it.naturalWidth}x${it.naturalHeight}`));
   await eventually(async () => assert.deepEqual(await shapes(), ["120x160", ...Array(13).fill("240x180")]));
   await inspect(page, "my-photos", ...ALL);
@@ -267,7 +257,7 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await press(button("Back up now"));
   await says(page, "gaps", /Films.*is a link.*Scans/s);
   await says(page, "answer", /^Careful/);
-  await says(page, "advice", /accept it.*See the files/s);
+  await says(page, "advice", /See the files.*accept it/s);
   await inspect(page, "my-gaps", "light", "dark-phone");
   await press(page.locator("#gaps li", { hasText: "Films" }).getByRole("button", { name: "Accept" }));
   await press(page.locator("#agree"));
@@ -275,7 +265,8 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await press(button("Keep its files too"));
   await says(page, "answer", "Yes.");
   assert.deepEqual(potluck("ls", "-R", "--snapshot", "latest").match(/\w+\/one/g), ["Scans/one"]);
-  await says(page, "club", /desk \(you\).*Last backup.*is up/is);
+  await press(tab("Club"));
+  await says(page, "club", /desk \(you\).*Last backup.*on · /is);
   await press(page.getByLabel("Tell the others"), "Space");
   await eventually(() => assert(JSON.parse(potluck("status", "--json")).club.find(({ own }) => own).tells_club));
   await page.goto(papers);
@@ -284,12 +275,12 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
 test("every kind of problem is shown as text, with a button", async () => {
   const manual = fs.readFileSync(new URL("../../client/manual/problems.md", import.meta.url), "utf8");
   const kinds = [...new Set(manual.match(/(?<=^\| `)[a-z-]+/gm))];
-  const remedy = (action) => ({ action, label: "Mend it", line: "potluck check" });
-  const problems = kinds.map((kind, at) => ({ kind, text: `<b>${kind}`, advice: "", remedy: remedy(at % 2 ? "back-up" : "check") }));
+  const remedy = (action) => ({ action, label: "Mend it", line: "potluck check", command: ["check"] });
+  const problems = kinds.map((kind, at) => ({ text: kind, summary: [`<b>${kind}.`, ""], subject: "", advice: "", remedy: remedy(at % 2 ? "back-up" : "check") }));
   const shown = await page.evaluate(async (status) => {
     const { showProblems } = await import("/problems.js");
-    showProblems(status, []);
-    const lines = [...document.querySelectorAll("#problems li:has(button) div")].map((line) => line.textContent);
+    showProblems(status, [], {});
+    const lines = [...document.querySelectorAll("#problems li:has(button) b")].map((line) => line.textContent);
     showProblems({ ...status, problems: [] }, []);
     return lines;
   }, { answer: { text: "Yes." }, safety: { text: "Yes." }, problems });
@@ -319,7 +310,8 @@ test("a file that only the delay keeps is found and put back", async () => {
 test("a copy is set up on the page, and the agent fills it", async () => {
   const papers = page.url();
   await press(tab("Overview"));
-  await page.getByLabel("A new folder on that disk").fill(at("second/Potluck"));
+  await page.locator("#copy-disk").selectOption("Another place");
+  await page.getByLabel("A new folder there").fill(at("second/Potluck"));
   await press(button("Keep a copy there"));
   await eventually(() => says(page, "copies", /Updated just now/));
   await inspect(page, "my-copy", "light", "dark-phone");

@@ -1,6 +1,6 @@
 // One visit to a page that a case in tests/cases/page has opened: node ways.js STORY ADDRESS [WORD...]
 import assert from "node:assert/strict";
-import { browser, inspect, open, says } from "./browser.js";
+import { browser, inspect, isPlain, open, says } from "./browser.js";
 
 const [story, address, ...words] = process.argv.slice(2);
 const page = await open(address);
@@ -16,7 +16,8 @@ async function screen(title, name) {
   await says(page, "setup-title", title);
   await page.locator("#setup-body > *").first().waitFor({ state: "attached" });
   screens += 1;
-  await inspect(page, `way-${name}`, "light", "dark-phone");
+  await isPlain(page);
+  if (!process.env.LOOKS_ARE_KNOWN) await inspect(page, `way-${name}`, "light", "dark-phone");
 }
 
 async function way(name) {
@@ -74,13 +75,6 @@ async function loses(paper) {
 }
 
 const stories = {
-  async invite([name]) {
-    await page.getByLabel("Your friend’s name").fill(name);
-    await button("Make an invitation").click();
-    await says(page, "invite-said", "Send this text");
-    await inspect(page, "way-invite", "light");
-    console.log(await page.inputValue("#invitation"));
-  },
   async invited([letter]) {
     await way("I have an invitation");
     await page.getByLabel("Paste the invitation").fill(letter);
@@ -125,6 +119,20 @@ const stories = {
     await arrives(5);
     await says(page, "recovery", "From cat-pc: 13 files");
   },
+  async succeeds([all, place]) {
+    await way("This computer replaces my old one");
+    await go();
+    await screen("Your recovery sheet", "words");
+    await page.getByLabel("The 24 words, in").fill(all);
+    await page.getByLabel("An address").fill(place);
+    await go();
+    await screen("Which computer does this one replace", "replaced");
+    await go();
+    await screen("Your files come back", "succession");
+    await go();
+    await arrives(5);
+    await says(page, "recovery", /From .*: \d+ file/);
+  },
   async another(paper) {
     await way("This is another computer");
     await go();
@@ -151,8 +159,8 @@ const stories = {
     await page.getByLabel("Address", { exact: true }).fill(place);
     await go();
     await says(page, "sheet", place);
-    await copiesPaper("Print this sheet", "sheet");
-    await copiesPaper("Print the club’s key", "key");
+    console.log((await copiesPaper("Print this sheet", "sheet")).join(" "));
+    console.log((await copiesPaper("Print the club’s key", "key")).join(" "));
     await arrives(9);
   },
   async joins([token, folder]) {
@@ -178,9 +186,10 @@ const stories = {
     await says(page, "recovery", "Your files are back");
   },
   async reach([expected]) {
+    await page.getByRole("link", { name: "Club" }).click();
     await button("Test this machine").click();
     await says(page, "reach-said", /^(?!Other members try to).+/s);
-    assert((await page.innerText("#reach-said")).includes(expected));
+    assert((await page.textContent("#reach-said")).includes(expected));
   },
   async deputy([door, key]) {
     await stories.reach(["your deputy"]);

@@ -324,3 +324,26 @@ case_the_agent_serves_the_manuals_pages_one_after_the_other() {
     ends 1 potluck serve s3 --listen "$loopback" --agent
     says 'is damaged'
 }
+
+case_only_a_key_that_is_made_for_it_sees_the_backups_and_none_changes_them() {
+    local file method
+    vault
+    potluck backup f
+    key usual
+    serve
+    file=$dav/.snapshots/latest$here/f/a
+    gets 404 GET "$file"
+    gets 207 PROPFIND "$dav/" -H 'Depth: 1'
+    never_says snapshots
+    key drive --snapshots
+    eventually gets 207 PROPFIND "$dav/" -H 'Depth: 1'
+    says '\.snapshots/'
+    gets 207 PROPFIND "${file%a}" -H 'Depth: 1'
+    says "latest$here/f/a"
+    for method in PUT DELETE; do gets 403 "$method" "$file"; done
+    gets 403 MKCOL "$dav/.snapshots/new"
+    gets 403 MOVE "$file" -H "Destination: $dav/moved"
+    gets 201 PUT "$dav/own" --data 2
+    gets 403 COPY "$dav/own" -H "Destination: $file"
+    same "$(curl --fail "$file")" 1
+}

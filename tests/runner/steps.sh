@@ -172,10 +172,10 @@ step_page() {
     local tools=tests/browser/node_modules/.bin
     $tools/tsc --project tests/browser
     $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/page/web \
-        tests/browser/{member,ways,media,figures,eslint.config}.js
+        tests/browser/{member,ways,life,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"
-    CHROMIUM=${POTLUCK_CHROMIUM:-} tests/cases/run "$PROGRAM" page/{nas,ways}
+    CHROMIUM=${POTLUCK_CHROMIUM:-} POTLUCK_CASE_SECONDS=900 tests/cases/run "$PROGRAM" page/{life,nas,ways}
 }
 
 step_released() {

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub(crate) use self::known::{FolderOnDisk, KnownDisks};
+pub(crate) use self::known::KnownDisks;
 pub use self::probe::ask_within;
 use crate::os::{Volume, volumes};
+pub(crate) use crate::vault::setup::FolderOnDisk;
 
 const NETWORK: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "smbfs", "afpfs", "webdav"];
 
@@ -21,6 +22,8 @@ const CLOUDS: [&str; 9] =
 
 /// eCryptfs is not among these. It carries whole homes and a NAS's shares, which are what a member wants to keep.
 const DECRYPTING: [&str; 5] = ["gocryptfs", "encfs", "cryfs", "securefs", "fuse-nio-adapter"];
+
+const OF_SYSTEM: [&str; 9] = ["/boot", "/efi", "/etc", "/nix", "/usr", "/var/lib", "/var/log", "/var/snap", "/System"];
 
 /// Most links that are followed in one path.
 const LINKS: usize = 40;
@@ -106,6 +109,20 @@ impl MountedDisks {
     pub(crate) fn separate_mount(&self, path: &Path, other: &Path) -> Option<PathBuf> {
         let point = path.ancestors().find(|above| self.volumes.contains_key(*above))?;
         (!other.starts_with(point)).then(|| point.into())
+    }
+
+    /// Where the disks are mounted on which a person could keep something, apart from the system's own.
+    #[must_use]
+    pub fn for_storage(&self) -> Vec<PathBuf> {
+        let is_storage = |(kind, Volume { path, file_system, source, .. }): &&(DiskKind, Volume)| {
+            kind.is_device()
+                && (source.is_empty() || source.starts_with("/dev/") || file_system == "zfs")
+                && !["squashfs", "iso9660"].contains(&file_system.as_str())
+                && !OF_SYSTEM.iter().any(|folder| path.starts_with(folder))
+                && path != Path::new("/")
+                && path.is_dir()
+        };
+        self.volumes.values().filter(is_storage).map(|(_, volume)| volume.path.clone()).collect()
     }
 
     /// The mounts that need choosing.

@@ -5,15 +5,18 @@
 //! the answer, and when it is told. `answer` and `telling` present the list, and judge nothing themselves.
 
 mod answer;
+mod dismissals;
 mod facts;
 mod policy;
 mod problem;
 mod rules;
+mod summary;
 mod telling;
 #[cfg(test)]
 mod tests;
 
 pub use self::answer::Concern;
+pub use self::dismissals::Dismissals;
 pub use self::facts::{Backups, Computer, Guarded, LocalFacts, Reports, ScheduledBackup, Status, doubts};
 pub use self::policy::{Effect, Policy, ProblemKind};
 pub use self::problem::{Problem, Remedy};

@@ -30,6 +30,8 @@ pub mod copy;
 pub mod dates;
 #[doc(hidden)]
 pub mod disks;
+#[doc(hidden)]
+pub mod erase;
 mod exit;
 #[doc(hidden)]
 pub mod health;

@@ -17,6 +17,7 @@ mod places;
 mod plan;
 mod shut_out;
 mod source;
+mod survivors;
 mod tally;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -51,6 +51,7 @@ pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::choices::Choices;
 #[doc(hidden)]
 pub use self::local::copies::{Copies, KeptCopy};
+pub(crate) use self::local::erasures::Erasures;
 pub use self::local::home::{Home, HomeError, VaultFolder};
 #[doc(hidden)]
 pub use self::local::lineage::{Lineage, Retired, Twin};

@@ -25,10 +25,13 @@ pub mod retag;
 pub mod retention;
 pub mod rollback;
 pub mod selection;
+#[doc(hidden)]
+pub mod storage;
 pub mod tags;
 pub mod theft;
 pub mod undelete;
 
 pub use self::error::TaskError;
+pub(crate) use self::observer::NEWEST_STATE;
 pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};
 pub use crate::released::tasks::*;

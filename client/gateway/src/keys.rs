@@ -51,6 +51,9 @@ pub struct Key {
     pub rights: Rights,
     /// All that it sees, with a slash at the end; empty for the whole vault.
     pub folder: String,
+    /// Over WebDAV it also sees all backups, read-only, in the folder `.snapshots`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snapshots: bool,
 }
 
 impl Key {
@@ -102,6 +105,15 @@ impl Keys {
 
     /// Makes a key for a folder of the vault.
     pub fn add(&self, name: &str, rights: Rights, path: &str) -> Result<Key, SetupError> {
+        self.insert(name, rights, path, false)
+    }
+
+    /// Makes a key for the whole vault that also sees its backups.
+    pub fn add_with_snapshots(&self, name: &str, rights: Rights) -> Result<Key, SetupError> {
+        self.insert(name, rights, "/", true)
+    }
+
+    fn insert(&self, name: &str, rights: Rights, path: &str, snapshots: bool) -> Result<Key, SetupError> {
         let (name, folder, _turn) = (text::trimmed(name), folder(path)?, self.turn()?);
         let (mut all, refuse) = (self.list()?, |why: String| Err(SetupError::Usage(why)));
         if !(1..=NAME_LIMIT).contains(&name.len()) || name.contains(char::is_control) {
@@ -115,7 +127,7 @@ impl Keys {
         }
         let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
         let secret = random(20).map_err(at(&self.0))?[..SECRET_LEN].into();
-        let key = Key { name: name.into(), id, secret, rights, folder };
+        let key = Key { name: name.into(), id, secret, rights, folder, snapshots };
         all.push(key.clone());
         settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }

@@ -6,6 +6,7 @@
 mod checksums;
 mod locks;
 mod plan;
+mod snapshots;
 mod updates;
 mod view;
 
@@ -26,6 +27,7 @@ use xmltree::Element;
 
 use self::locks::{Locks, Table};
 use self::plan::{Plan, Step};
+use self::snapshots::SnapshotCache;
 use self::updates::{Update, Updates};
 use self::view::{Purpose, Room, View, etag, key_of};
 use crate::body::{self, LIST_HEAD, primed};
@@ -55,6 +57,7 @@ pub(crate) struct Shared {
     locks: Arc<Table>,
     room: Arc<Room>,
     updates: Updates,
+    snapshots: SnapshotCache,
     /// The last view with the time before it was asked for, and the time of the last change.
     recent: Mutex<(Option<Dated>, Option<Instant>)>,
 }
@@ -80,6 +83,9 @@ pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request
     let (method, rights) = (request.method().clone(), rights_for(&request)?);
     caller.needs(rights)?;
     let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(Fault::bad)?)?;
+    if rights > Rights::ReadOnly && snapshots::holds(&caller, &key) {
+        return Err(Fault::denied("backups cannot be changed"));
+    }
     if method == "DELETE" {
         caller.may_remove(&key)?;
         shared.updates.may_delete(&caller.key.id, &key)?;
@@ -131,10 +137,19 @@ async fn handle(
             )
         }
     };
-    let files = shared.files(&caller, &key, rights == Rights::ReadOnly).await?;
-    let before = files.get(&key).await?;
+    let backups = match snapshots::holds(&caller, &key) {
+        true => Some(shared.snapshots.get(caller.objects().session()).await?),
+        false => None,
+    };
+    let (files, inner) = match &backups {
+        Some(backups) => backups.locate(&key).unwrap_or_else(|| (backups.present_files(), Bytes::new())),
+        None => (shared.files(&caller, &key, rights == Rights::ReadOnly).await?, key.clone()),
+    };
+    let before = files.get(&inner).await?;
+    let is_top = key == caller.key.root() || backups.as_ref().is_some_and(|it| it.above(&key).is_some());
     update.take_if(|_| before.as_ref().is_none_or(|old| old.size == 0)).into_iter().for_each(Update::forget);
-    if method == "HEAD" && before.is_none() && (key == caller.key.root() || files.lookup(&key).await?.is_some()) {
+    if method == "HEAD" && before.is_none() && (is_top || (!inner.is_empty() && files.lookup(&inner).await?.is_some()))
+    {
         return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
     }
     let end = tame(&mut head, before.as_ref().map(|entry| entry.size))?;
@@ -145,8 +160,10 @@ async fn handle(
     };
     let is_conditional = CONDITIONS.iter().any(|name| head.headers.contains_key(*name));
     let plan = Plan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..Plan::default() };
-    let (view, locks) =
-        (View::new(caller.clone(), files, shared.room.clone(), plan, purpose), Locks::new(&shared.locks, &caller.key)?);
+    let (view, locks) = (
+        View::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose),
+        Locks::new(&shared.locks, &caller.key)?,
+    );
     let handler = DavHandler::builder().filesystem(Box::new(view.clone())).locksystem(Box::new(locks.clone()));
     let handler = handler.principal(&caller.key.id).read_buf_size(2 << 20).build_handler();
     let (mut head, body) = Box::pin(handler.handle(Request::from_parts(head, body))).await.into_parts();

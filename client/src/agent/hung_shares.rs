@@ -40,7 +40,7 @@ impl HungShares {
     }
 
     /// A backup has ended by itself.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.known.clear();
     }
 }

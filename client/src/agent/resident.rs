@@ -159,7 +159,7 @@ impl Keeper {
         self.copy.reap().await;
         if let Some(exit) = self.work.reap().await {
             if !exit.was_stopped {
-                self.hung_shares.forget();
+                self.hung_shares.clear();
             }
             self.work.is_resting = !self.note_exit(exit);
         }

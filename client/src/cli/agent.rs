@@ -70,6 +70,10 @@ enum AgentCommand {
     #[cfg(feature = "embedded")]
     #[command(hide = true)]
     Guide,
+    /// Do something that a member has asked for on the page, in the same way
+    #[cfg(feature = "embedded")]
+    #[command(hide = true)]
+    Errand,
     /// Test how this machine's node is reached
     #[cfg(feature = "embedded")]
     #[command(hide = true)]
@@ -151,6 +155,8 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context, None)).await?))?,
         #[cfg(feature = "embedded")]
         Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
+        #[cfg(feature = "embedded")]
+        Some(AgentCommand::Errand) => Box::pin(super::setup::errand(context)).await?,
         #[cfg(feature = "embedded")]
         Some(AgentCommand::Reach { deputy }) => super::setup::reach(context, deputy.as_deref())?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,

@@ -11,7 +11,7 @@ use crate::human;
 use crate::machine::MachineError;
 use crate::machine::host::{Host, Listener, Notice, Occasion};
 use crate::machine::job::program;
-use crate::machine::node::needs_sudo;
+use crate::machine::node::{OwnNode, needs_sudo};
 
 /// This machine, with the context's screen as its listener.
 pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
@@ -24,6 +24,19 @@ pub(super) fn node_command(verb: &str, data: &Path) -> String {
     // sudo has a PATH of its own.
     let by_sudo = || format!("sudo {}", program().map_or("potluck".into(), |path| human::path(&path)));
     format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, human::path(data))
+}
+
+/// Advice if the node that `join` has set up here does not run.
+pub(super) fn node_doubt(context: &Context<'_>) -> Option<String> {
+    let node = OwnNode::find(host(context), None).ok()?;
+    if let Some(folder) = node.missing_folder() {
+        return Some(format!(
+            "the folder of this machine's own node is gone: {}. Connect its disk, or ask for a new token and give it \
+             to 'potluck join'",
+            folder.display()
+        ));
+    }
+    node.is_stopped().then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
 }
 
 fn tell_of_lost(screen: &Screen, name: &str, devices: Result<Vec<String>, MachineError>) {

@@ -24,6 +24,9 @@ use super::terminal::screen::Screen;
 use crate::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
 
+/// On macOS no mount point is ever required.
+const WITHOUT_MOUNTPOINT: &[&str] = if os::IS_LINUX { &["status", "flush"] } else { &[] };
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Changes are saved on this machine first, and uploaded seconds later. Snapshots are in the folder \
@@ -33,7 +36,7 @@ Ctrl-C and 'potluck umount' unmount and wait until the cluster has everything. A
 )]
 pub(super) struct Mount {
     /// Empty folder to mount the vault on
-    #[arg(value_name = "MOUNTPOINT", required_unless_present_any = ["status", "flush"])]
+    #[arg(value_name = "MOUNTPOINT", required_unless_present_any = WITHOUT_MOUNTPOINT)]
     mountpoint: Option<PathBuf>,
     /// Do not mount: list the changes that the cluster lacks, of one mount or of all
     #[arg(long, conflicts_with = "flush")]
@@ -68,7 +71,10 @@ impl Mount {
 
 pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
     if args.mounts() && !os::IS_LINUX {
-        return Err(Usage("a vault can be mounted only on Linux: use 'potluck get' or 'potluck restore'".into()).into());
+        let is_plain = args.listed.is_empty() && args.mounting == MountOptions::default();
+        anyhow::ensure!(is_plain, Usage("the options for mounting work only on Linux".into()));
+        let context = Context::new(options.clone(), screen)?;
+        return Box::pin(super::serve::drive::mount(&context, args.mountpoint.as_deref())).await;
     }
     let (mounting, options) = args.mounting.clone().with_list(&args.listed, options)?;
     let context = Context::new(options, screen)?;

@@ -1,4 +1,4 @@
-//! `potluck mount` on a system without FUSE, where nothing is ever staged.
+//! `potluck mount` on Windows, where the vault is a network drive and nothing is ever staged.
 
 use std::path::PathBuf;
 
@@ -10,12 +10,13 @@ use super::options::Options;
 use super::terminal::screen::Screen;
 use crate::ExitCode;
 
-const INSTEAD: &str = "a vault can be mounted only on Linux: 'potluck serve webdav' offers it as a network drive";
+const ENDING: &str = "Ctrl-C in the window of 'potluck mount' disconnects the drive";
 
 #[derive(Debug, Args)]
-#[command(after_help = INSTEAD)]
+#[command(after_help = ENDING)]
 pub(super) struct Mount {
-    #[arg(hide = true)]
+    /// A free drive letter. Default: P:
+    #[arg(value_name = "DRIVE")]
     mountpoint: Option<PathBuf>,
     #[command(flatten)]
     pub(super) options: Options,
@@ -33,12 +34,12 @@ impl Mount {
     }
 }
 
-pub(super) async fn mount(_: Mount, _: &Options, _: &Screen) -> anyhow::Result<ExitCode> {
-    Err(Usage(INSTEAD.into()).into())
+pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> anyhow::Result<ExitCode> {
+    Box::pin(super::serve::drive::mount(&Context::new(options.clone(), screen)?, args.mountpoint.as_deref())).await
 }
 
 pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCode> {
-    Err(Usage(INSTEAD.into()).into())
+    Err(Usage(ENDING.into()).into())
 }
 
 pub(super) mod staged {

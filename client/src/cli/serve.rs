@@ -1,5 +1,6 @@
 //! `potluck serve`: runs the gateway, or hands it to the agent.
 
+pub(super) mod drive;
 mod key;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,5 +1,6 @@
 //! `potluck join` and `found`: their flags, the first backup and the summary. The rules are in `machine/ways`.
 
+mod errands;
 mod invite;
 mod leave;
 mod recover;
@@ -19,6 +20,7 @@ use potluck_node::cli::About;
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
+pub(super) use self::errands::errand;
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
 pub(super) use self::recover::{Recover, recover};
@@ -39,7 +41,7 @@ use crate::ExitCode;
 use crate::dates::time_of_day;
 use crate::human::{self, short};
 use crate::machine::host::Passphrase;
-use crate::machine::node::{OwnNode, usual_folder};
+use crate::machine::node::usual_folder;
 use crate::machine::ways::{self, Arrived, Way, Wishes};
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
@@ -259,19 +261,6 @@ impl Setup {
             loss: Default::default(),
         }
     }
-}
-
-/// Advice if the node that `join` has set up here does not run.
-pub(super) fn node_doubt(context: &Context<'_>) -> Option<String> {
-    let node = OwnNode::find(host(context), None).ok()?;
-    if let Some(folder) = node.missing_folder() {
-        return Some(format!(
-            "the folder of this machine's own node is gone: {}. Connect its disk, or ask for a new token and give it \
-             to 'potluck join'",
-            folder.display()
-        ));
-    }
-    node.is_stopped().then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
 }
 
 fn page(about: &About) -> Option<String> {

@@ -43,7 +43,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
     status.now_ms = (context.environment.clock)();
     #[cfg(feature = "embedded")]
     if status.may_miss_a_node() {
-        status.own_absence = super::setup::node_doubt(context);
+        status.own_absence = super::machine::node_doubt(context);
     }
     let error = asked.as_ref().err().map(failure::text);
     let agent = status.vault.as_ref().and_then(|vault| Report::of(vault, status.now_ms).ok()?);

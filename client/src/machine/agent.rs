@@ -155,6 +155,7 @@ impl OwnAgent {
             return Ok(());
         }
         self.login.remove()?;
-        self.stop()
+        // The page still needs the agent, which ends by itself once that is closed.
+        if std::env::var_os(super::FOR_PAGE).is_some() { Ok(()) } else { self.stop() }
     }
 }

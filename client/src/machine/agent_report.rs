@@ -130,6 +130,7 @@ impl Report {
         json!({
             "running": self.activity.is_some(), "working": working, "progress": progress, "waits_for": waits_for,
             "next_ms": self.next_ms, "paused_until_ms": self.paused_until_ms, "thins": self.settings.thin,
+            "good_ms": self.journal.good_ms, "since_ms": self.journal.since_ms,
             "succeeded_ms": self.journal.succeeded_ms, "runs": Value::from_iter(runs),
             "causes": Value::from_iter(causes), "undelivered": self.undelivered(),
             "recovery": self.recovery.as_ref().map(recovery_object), "copies": self.copies,

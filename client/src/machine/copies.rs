@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
-use potluck_engine::disks::ask_within;
+use potluck_engine::disks::{MountedDisks, ask_within};
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::{MachineError, step};
@@ -17,6 +18,24 @@ use crate::session::{Copies, KeptCopy, VaultFolder};
 
 /// Enough for a disk to spin up.
 const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+
+/// A disk that a person can pick. Sizes are bytes.
+#[derive(Serialize)]
+pub(crate) struct OfferedDisk {
+    pub(crate) path: String,
+    pub(crate) name: String,
+    pub(crate) free: u64,
+    pub(crate) total: u64,
+}
+
+pub(crate) fn disks() -> Vec<OfferedDisk> {
+    let offered = |point: PathBuf| {
+        let space = potluck_proto::os::disk_space(&point).ok()?;
+        let name = human::path(point.file_name().map_or(&point, Path::new));
+        Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total })
+    };
+    MountedDisks::now().for_storage().into_iter().filter_map(offered).collect()
+}
 
 /// A folder as it is remembered: without links, so that one copy has one name. Its last parts may be missing.
 pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
+use potluck_engine::disks::MountedDisks;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -15,24 +16,25 @@ use super::os::service_data;
 
 use crate::machine::FOR_PAGE;
 
-/// All that the helper runs, with the service's folder alone.
-const NODE_VERBS: &str = "about init join set status meet invite vaults delegate doctor show-key lock-key";
+/// All that the helper runs, with the service's folder and the tops of disks alone.
+const NODE_VERBS: &str = "about init join set status meet invite vaults delegate doctor show-key lock-key \
+                          restore-key confirm lost evict scheme disks leave";
 
 /// The helper ends after so long without a request. The desktop then asks again.
 const IDLE: Duration = Duration::from_secs(900);
 
 /// How a process has ended.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Ended {
-    pub(super) code: Option<i32>,
-    pub(super) out: String,
-    pub(super) err: String,
+pub(crate) struct Ended {
+    pub(crate) code: Option<i32>,
+    pub(crate) out: String,
+    pub(crate) err: String,
 }
 
 static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
 
 /// Runs a program to its end, with this standard input.
-pub(super) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
+pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     // A child that ends without reading says why.
     let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
@@ -72,11 +74,16 @@ fn start() -> io::Result<(Child, BufReader<ChildStdout>)> {
 }
 
 fn is_allowed(words: &[String]) -> bool {
-    let names_folder = |word: &&String| ["--data", "--disk", "--config"].iter().any(|flag| word.starts_with(flag));
-    let folders = words.iter().filter(names_folder).count();
+    let flags = ["--data", "--disk", "--config", "--add", "--drop"];
+    let names_folder = |word: &&String| flags.iter().any(|flag| word.starts_with(flag));
+    let names_disk = |word: &&String| {
+        let disk = word.strip_prefix("--disk=").or(word.strip_prefix("--add="));
+        disk.is_some_and(|disk| MountedDisks::now().for_storage().contains(&disk.into()))
+    };
+    let folders = words.iter().filter(names_folder).filter(|word| !names_disk(word)).count();
     let has_services = words.windows(2).any(|pair| pair[0] == "--data" && Path::new(&pair[1]) == service_data());
     match &Vec::from_iter(words.iter().map(String::as_str))[..] {
-        ["service", "prepare" | "start", ..] => folders == 0,
+        ["service", "prepare" | "start" | "remove", ..] => folders == 0,
         ["node", verb, ..] => NODE_VERBS.split(' ').any(|known| known == *verb) && folders == 1 && has_services,
         _ => false,
     }

@@ -39,6 +39,7 @@ pub(crate) enum Admission {
 }
 
 /// The user's choices.
+#[derive(Default)]
 pub(crate) struct JoinOptions {
     /// With none, the machine gets no node.
     pub(crate) space: ByteSize,
@@ -61,8 +62,9 @@ pub(crate) struct JoinOptions {
 }
 
 /// Whether a run takes the words off this machine.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Locking {
+    #[default]
     No,
     /// If the user has just written them down, and the cluster allows it.
     IfNew,
@@ -147,7 +149,7 @@ impl<'a> Join<'a> {
     }
 
     /// Its node, if it has one.
-    pub(super) fn about(&self) -> Option<&About> {
+    pub(crate) fn about(&self) -> Option<&About> {
         self.about.as_ref()
     }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use potluck_node::cli::About;
+use potluck_proto::club::Consequences;
 use serde::Serialize;
 
 use super::agent::OwnAgent;
@@ -31,6 +32,7 @@ pub(crate) struct Leave<'a> {
 pub(crate) struct CheckedLeave<'a> {
     leave: &'a Leave<'a>,
     empties: bool,
+    pub(crate) consequences: Option<Consequences>,
 }
 
 /// The outcome of a leave.
@@ -77,11 +79,11 @@ impl<'a> Leave<'a> {
         if let Some(consequences) = &foreseen {
             self.host.listener.tell(Notice::Foreseen(format!("Without this machine:\n{consequences}")));
         }
-        let shuts_club_in = foreseen.is_some_and(|it| it.loses_way_in);
+        let shuts_club_in = foreseen.as_ref().is_some_and(|it| it.loses_way_in);
         let about = self.about.as_ref().filter(|_| !force);
         match about.and_then(|about| self.obstacle(about).or(shuts_club_in.then_some(Obstacle::OnlyWayIn))) {
             Some(obstacle) => Err(MachineError::CannotLeave(obstacle)),
-            None => Ok(CheckedLeave { leave: self, empties: about.is_some() }),
+            None => Ok(CheckedLeave { leave: self, empties: about.is_some(), consequences: foreseen }),
         }
     }
 

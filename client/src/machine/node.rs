@@ -157,12 +157,12 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Runs `potluck node VERB` with this standard input, and returns its output. Its warnings are passed on.
-    pub(super) fn run(&self, verb: &str, flags: &[String], input: &str) -> Result<String, MachineError> {
+    pub(crate) fn run(&self, verb: &str, flags: &[String], input: &str) -> Result<String, MachineError> {
         self.output(self.command(verb)?.args(flags), input)
     }
 
     /// The node; `None` if there is none.
-    pub(super) fn about(&self) -> Result<Option<About>, MachineError> {
+    pub(crate) fn about(&self) -> Result<Option<About>, MachineError> {
         if !self.data.exists() {
             return Ok(None);
         }
@@ -174,7 +174,7 @@ impl<'a> OwnNode<'a> {
     }
 
     /// What would follow if the running node gave so many bytes, or left with 0. A failure is only a notice.
-    pub(super) fn foresee(&self, giving: u64) -> Option<Consequences> {
+    pub(crate) fn foresee(&self, giving: u64) -> Option<Consequences> {
         let read = |text: String| serde_json::from_str(&text).map_err(step("the node's answer cannot be read"));
         let foreseen = self.run("about", &[format!("--giving={giving}")], "").and_then(read);
         foreseen
@@ -352,6 +352,9 @@ impl<'a> OwnNode<'a> {
 
     /// Hands all shards to other nodes. The node's command writes its `progress` there.
     pub(super) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
+        if elevation::come_from_desktop() {
+            return self.run("leave", &["--foreseen".into()], "").map(drop);
+        }
         let ended = self.command("leave")?.arg("--foreseen").stdout(Stdio::null()).stderr(progress).status();
         if ended.map_err(step("cannot start a process"))?.success() { Ok(()) } else { Err(MachineError::NotLeft) }
     }

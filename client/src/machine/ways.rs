@@ -24,7 +24,7 @@ use potluck_proto::name::NodeName;
 use potluck_proto::notice::Targets;
 use potluck_proto::text::{bare, same_name};
 
-pub(crate) use self::door::{in_the_house, second_door};
+pub(crate) use self::door::{has_way_in, in_the_house, outside_address, second_door};
 use self::folders::Belongings;
 pub(crate) use self::guide::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
 use self::guide::{Asker, refuse};
@@ -361,7 +361,7 @@ fn choose<G: Guide>(
 }
 
 /// A person's name, as the other members see it.
-fn name(typed: &str) -> Result<String, MachineError> {
+pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
     match NodeName::new(bare(typed)) {
         Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => refuse("that name is too long"),
         Ok(name) => Ok(name.as_str().into()),

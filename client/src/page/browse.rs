@@ -66,7 +66,12 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
     while entries.len() <= PAGE
         && let Some(listed) = listing.next().await?
     {
-        entries.push(object(source, &listed.key, &listed.entry.unwrap_or_else(Entry::dir)));
+        let mut entry = listed.entry.unwrap_or_else(Entry::dir);
+        if listed.key.ends_with(b"/") {
+            // A folder with a lost part is listed all the same, without a size.
+            entry.size = source.size_of(&listed.key).await.unwrap_or(0);
+        }
+        entries.push(object(source, &listed.key, &entry));
     }
     let more = entries.drain(PAGE.min(entries.len())..).count() > 0;
     let above = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));

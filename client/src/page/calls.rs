@@ -9,14 +9,16 @@ use anyhow::{Context, ensure};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use potluck_engine::agent::{Settings, masked};
+use potluck_engine::health::Dismissals;
 use potluck_engine::nightly::unattended;
+use potluck_engine::tasks::storage::room_use;
 use potluck_proto::cert::Rights;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::visit::{Item, Key, Ticket, Visit, plainly};
-use super::{browse, folders, guiding, putting, thumbnail};
+use super::{browse, folders, guiding, putting, storage, thumbnail};
 use crate::machine::agent::{entrust, refuse_timer, settings};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::Report;
@@ -33,7 +35,11 @@ pub(super) enum Call {
     Guide { answer: Option<(u64, Value)>, anew: bool },
     Doors,
     Reach { deputy: Option<String>, key: String },
-    Invite { name: String },
+    Errand { errand: Value },
+    Dismiss { token: String },
+    Disks,
+    Storage { folder: Option<Item> },
+    RoomUse,
     Activity,
     Verdict,
     BackUp,
@@ -76,7 +82,16 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             )
             .await?
         }
-        Call::Invite { name } => guiding::run((&visit.program, vault), &["invite", "--", &name], "").await?,
+        Call::Errand { errand } => {
+            json!(guiding::begin_errand(&mut *visit.guiding.lock().await, (&visit.program, vault), &errand).await?)
+        }
+        Call::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
+        Call::Disks => json!(tokio::task::spawn_blocking(copies::disks).await?),
+        Call::Storage { folder } => json!(storage::level(&*visit.open(folder.is_none()).await?, folder).await?),
+        Call::RoomUse => {
+            let opened = visit.open(false).await?;
+            json!(Box::pin(room_use(&opened.session, &opened.sources)).await?)
+        }
         Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
         Call::Verdict => verdict(&visit).await?,
         Call::BackUp => json!(folder.request(vault)?),
@@ -171,10 +186,11 @@ async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
 /// The machines that can be reached from outside, those that may invite, and whether one is here.
 fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
     let table = vault.known_members()?;
-    let (labels, open) = (table.labels(), BTreeMap::from_iter(table.open_doors()));
+    let open = BTreeMap::from_iter(table.open_doors());
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = open.get(&node).map(ToString::to_string);
-        json!({ "id": node.short(), "name": labels.get(&node), "address": address, "invites": table.mandate(&node).is_some() })
+        let name = table.name(&node).or(table.record(&node).map(|record| record.cert.zone()));
+        json!({ "id": node.short(), "name": name, "address": address, "invites": table.mandate(&node).is_some() })
     });
     Ok(
         json!({ "machines": Value::from_iter(machines), "has_node": crate::machine::has_node(&vault.path().with_file_name("")) }),

@@ -1,4 +1,4 @@
-//! The set-up on the page. It runs as a process of its own, which waits at each question until the page has an answer.
+//! The set-up and the errands on the page. Each is a process that waits at each question until the page has an answer.
 //!
 //! So a tab can be closed at any step. If the process ends, the set-up can be repeated, and goes on from what is there.
 
@@ -33,6 +33,9 @@ struct Stand {
     asked: Option<Value>,
     warnings: Vec<String>,
     error: Option<String>,
+    is_errand: bool,
+    /// The last line of progress since the last question.
+    progress: Option<Value>,
     ended: bool,
 }
 
@@ -45,7 +48,10 @@ pub(super) struct Guiding {
 
 impl Drop for Guiding {
     fn drop(&mut self) {
-        self.listener.abort();
+        // An errand finishes its work after the page has locked, and ends at its next question.
+        if !self.stand.lock().is_errand {
+            self.listener.abort();
+        }
     }
 }
 
@@ -82,6 +88,9 @@ impl Stand {
         self.error = value["error"].as_str().map(String::from).or(self.error.take());
         self.warnings.extend(value["warning"].as_str().or(plain).map(String::from));
         self.warnings.truncate(WARNINGS);
+        if value.get("progress").is_some() {
+            self.progress = Some(value);
+        }
     }
 }
 
@@ -94,16 +103,23 @@ async fn each_line(pipe: impl AsyncRead + Unpin, take: impl Fn(&str)) {
 }
 
 impl Guiding {
-    fn start(place @ (_, vault): Place<'_>) -> anyhow::Result<Self> {
-        AgentFolder::beside(vault).open(&mark(vault))?;
-        let mut process = piped(command(place, &["agent", "guide"]))?;
+    fn start(place @ (_, vault): Place<'_>, is_errand: bool) -> anyhow::Result<Self> {
+        if !is_errand {
+            AgentFolder::beside(vault).open(&mark(vault))?;
+        }
+        let mut process = piped(command(place, &["agent", if is_errand { "errand" } else { "guide" }]))?;
         let pipes = process.stdin.take().zip(process.stdout.take()).zip(process.stderr.take());
         let (((answers, questions), said), stand) = (pipes.context("no pipes")?, Arc::<Mutex<Stand>>::default());
+        // An answer from a tab that shows an earlier process must not fit.
+        *stand.lock() = Stand { is_errand, turn: rand::random::<u32>().into(), ..Stand::default() };
         let (shared, mark) = (stand.clone(), AgentFolder::beside(vault).path(&mark(vault)));
         let listen = async move {
             let ask = |line: &str| {
+                // A command that an errand runs may print its result too.
+                let asked = serde_json::from_str::<Value>(line).ok().filter(|it| it.get("question").is_some());
                 let mut stand = shared.lock();
-                (stand.turn, stand.asked) = (stand.turn + 1, serde_json::from_str(line).ok());
+                (stand.turn, stand.asked) = (stand.turn + 1, asked);
+                stand.progress = None;
             };
             let (.., status) = tokio::join!(
                 each_line(questions, ask),
@@ -116,7 +132,7 @@ impl Guiding {
                 // While the agent looks after the vault, the mark means nothing.
                 let _ = std::fs::remove_file(mark);
             } else {
-                stand.error.get_or_insert("the set-up has broken off".into());
+                stand.error.get_or_insert("Potluck has broken this off".into());
             }
         };
         Ok(Self { stand, answers, listener: tokio::spawn(listen).abort_handle() })
@@ -126,6 +142,17 @@ impl Guiding {
 /// A file in the agent's folder that says that a set-up was begun on the page, and has not ended.
 fn mark(vault: &VaultFolder) -> String {
     format!("guiding-{}", vault.name())
+}
+
+/// Starts an errand, in place of one that only waits for an answer. Its process checks the request.
+pub(super) async fn begin_errand(
+    guiding: &mut Option<Guiding>,
+    place: Place<'_>,
+    errand: &Value,
+) -> anyhow::Result<()> {
+    let stand = guiding.as_ref().map(|it| it.stand.lock().clone());
+    ensure!(stand.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())), "Potluck is busy in another tab");
+    Ok(guiding.insert(Guiding::start(place, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
 }
 
 /// Gives the question of this turn its `answer`, or begins `anew`. Returns how the set-up stands, or null.
@@ -139,12 +166,16 @@ pub(super) async fn step(
     let is_due = (is_begun || !vault.is_set_up()) && !Settings::read(vault)?.is_some_and(|it| it.enabled);
     if anew || guiding.is_none() {
         *guiding = None;
-        *guiding = is_due.then(|| Guiding::start(place)).transpose()?;
+        *guiding = is_due.then(|| Guiding::start(place, false)).transpose()?;
     }
     let Some(Guiding { stand, answers, .. }) = guiding else { return Ok(Value::Null) };
     let is_awaited = |turn: u64| {
         let mut stand = stand.lock();
-        stand.turn == turn && stand.asked.take().is_some()
+        let is_awaited = stand.turn == turn && stand.asked.take().is_some();
+        if is_awaited && stand.is_errand {
+            stand.warnings.clear();
+        }
+        is_awaited
     };
     if let Some((_, answer)) = answer.filter(|(turn, _)| is_awaited(*turn)) {
         answers.write_all(Zeroizing::new(format!("{answer}\n")).as_bytes()).await.context("the set-up has ended")?;

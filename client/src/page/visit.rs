@@ -46,7 +46,7 @@ pub(super) struct Opened {
 /// A path in a vault. It travels as hexadecimal digits, because a name need not be text.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "String")]
-pub(super) struct Key(pub(super) Bytes);
+pub(crate) struct Key(pub(crate) Bytes);
 
 /// A file or a folder in one snapshot.
 #[derive(Clone, Deserialize)]

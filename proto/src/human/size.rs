@@ -13,7 +13,7 @@ use crate::text::trimmed;
 /// Written as a number and a unit: `B`, `kB`, `MB`, `GB`, `TB`, `PB` (powers of 1000) or `KiB`, `MiB`, `GiB`, `TiB`,
 /// `PiB` (powers of 1024), in any case, also as `GByte` or `gigabytes`. A fraction is rounded down to whole bytes. A
 /// large number alone is bytes. `500`, `500G` and `1.500GB` are refused: each may mean two things.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Default, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(into = "String")]
 pub struct ByteSize(pub u64);
 

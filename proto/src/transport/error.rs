@@ -25,12 +25,17 @@ pub enum BindError {
     Tls(String),
 }
 
+/// A node that is dialled by its address alone has no id yet.
+fn name_of(node: NodeId) -> String {
+    if node.0 == [0; 32] { "the machine at that address".into() } else { node.short() }
+}
+
 /// Why a call has no reply.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// No connection was made before the deadline, the peer is in back-off, or it has gone silent. As far as this side
     /// can tell, the request was not served.
-    #[error("{} cannot be reached: {reason}", NodeId(peer.0).short())]
+    #[error("{} cannot be reached: {reason}", name_of(NodeId(peer.0)))]
     Unreachable {
         /// The peer.
         peer: PublicKey,

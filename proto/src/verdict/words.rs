@@ -154,7 +154,7 @@ impl Case<'_> {
         match reason {
             Reason::TooFewShards if self.cluster.away.is_empty() => "'potluck check' tells whether files are affected.",
             Reason::TooFewNodes if self.cluster.away.is_empty() => {
-                "Some data has more pieces than there are machines: add one."
+                "To replace the spare copies of a machine that has gone, add one."
             }
             Reason::CutOff if self.cluster.away.is_empty() => "Some machines miss each other: check the network.",
             _ => remedy(reason),

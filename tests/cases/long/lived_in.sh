@@ -9,7 +9,7 @@ calendar() {
     cat >bin/potluck <<SCRIPT
 #!/bin/sh
 export LD_PRELOAD=$(echo /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME_TIMESTAMP_FILE=$here/clock
-export FAKETIME_CACHE_DURATION=1 DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
+export FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1
 exec $(command -v potluck) "\$@"
 SCRIPT
     chmod +x bin/potluck

@@ -1,18 +1,11 @@
 # The ways in on the page, in headless Chromium across routers. `tests/run page` installs what they need, and runs them.
 # shellcheck shell=bash source=/dev/null disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
-source "$cases/recovering.bash"
+source "$cases/page/browsing.bash"
 source "$cases/systemd.bash"
-
-# browses NAME STORY [WORD...]: that user opens the page, and does what tests/browser/ways.js has under that name.
-browses() {
-    needs node "${CHROMIUM:-chromium}"
-    POTLUCK_CHROMIUM=${CHROMIUM:-} on "$1" node "$cases/../browser/ways.js" "$2" "$(at "$1" potluck open --print)" "${@:3}"
-}
-has_backup() { eventually eval "at $1 potluck snapshots | grep $1-pc"; }
 
 case_from_an_invitation_to_the_first_backup() {
     club
-    browses ann invite dan >letter
+    does ann invite dan >letter
     house dan
     has dan Photos/cat.jpg cat
     has dan Downloads/film film
@@ -74,15 +67,4 @@ case_a_replacement_goes_back_to_before_a_loss() {
     cat_is_ruined
     browses kate replaces "$(words cat)" "$(outside ann)"
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
-}
-
-case_a_founder_prints_two_papers() {
-    needs setpriv hostname
-    lab
-    mount -t tmpfs run /run
-    house ann
-    has ann Photos/cat.jpg cat
-    browses ann found "$(outside ann)"
-    has_backup ann
-    [ ! -e home/ann/keys/.node/cluster.key ]
 }

@@ -256,7 +256,7 @@ case_webdav_is_the_drive_and_ctrl_c_ends_it() {
     local id secret
     shared_vault
     ends 2 win mount Photos
-    says 'serve webdav'
+    says 'drive letter'
     read -r _ id _ secret <<<"$(win serve key add -q explorer | xargs)"
     env -C c -u POTLUCK_HOME wine potluck.exe serve webdav --listen "$loopback" >served 2>&1 &
     eventually curl -sf -u "$id:$secret" -T f/a "http://$loopback:4852/a"

@@ -124,6 +124,9 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
             fs::write(desk.vault.nightly_profile(), folder.profile())?;
             member.night(closes_after_ms).await?;
             member.try_a_remedy().await?;
+            if day % 50 == 9 {
+                member.erase_modules().await?;
+            }
             member.judge.look_for_vanished(&mut member.desk, &mut member.rng).await?;
         }
         if day == replaced_on {
@@ -137,6 +140,21 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
 }
 
 impl Member {
+    /// Erases a folder from all snapshots. The judge goes on expecting all else in them, and no notice.
+    async fn erase_modules(&mut self) -> anyhow::Result<()> {
+        let path = self.desk.top.join(habits::MODULES);
+        let exit = self.desk.attempt(&["forget", "--erase", &path.to_string_lossy()]).await?;
+        tracing::info!(exit.code, exit.err, "an erasure");
+        let again = self.desk.attempt(&["forget", "--dry-run", "--erase", &path.to_string_lossy()]).await?;
+        // A full share refuses the new snapshots.
+        anyhow::ensure!(
+            again.code != 0 || ["quota", "share"].iter().any(|word| exit.err.contains(word)),
+            "the snapshots still have the folder: {}",
+            exit.err
+        );
+        Ok(())
+    }
+
     /// Lets the agent on the desk do what is due, and judges that.
     async fn night(&mut self, closes_after_ms: Option<u64>) -> anyhow::Result<()> {
         let Self { desk, folder, judge, inbox, .. } = self;

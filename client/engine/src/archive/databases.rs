@@ -18,6 +18,11 @@ const QUIET: Duration = Duration::from_secs(30 * 86_400);
 /// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
 pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
 
+/// The same, and the index of the write-ahead log.
+pub(crate) const COMPANIONS: [&str; 3] = ["-wal", "-journal", "-shm"];
+
+pub(crate) const HEADER: &[u8] = b"SQLite format 3\0";
+
 /// Every size of a page is a multiple of this, in bytes.
 const SMALLEST_PAGE: u64 = 512;
 
@@ -27,7 +32,7 @@ pub(crate) fn may_be_one(size: u64) -> bool {
 }
 
 pub(super) fn has_header(path: &Path) -> bool {
-    begins(path, b"SQLite format 3\0")
+    begins(path, HEADER)
 }
 
 /// Whether a file begins like a write-ahead log, or like a journal that SQLite would play back.

@@ -8,31 +8,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{DiskKind, MountedDisks};
+use super::{DiskKind, FolderOnDisk, MountedDisks};
 
 /// Most disks that are remembered for a folder at which several take turns.
 const IN_TURN: usize = 4;
-
-/// Where a folder lies that is not on the computer's own disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct FolderOnDisk {
-    /// Its path from the top of the disk.
-    inside: PathBuf,
-    /// The identities of its disks, the last one first. Not every disk has one.
-    ids: Vec<String>,
-    /// It is not built into the computer, so it has probably outlived that.
-    pub(crate) is_external: bool,
-    /// A snapshot of this computer's predecessor that has the folder, until its disk has been here.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) stand_in: Option<String>,
-}
-
-impl FolderOnDisk {
-    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
-        !self.ids.is_empty() && self.ids == other.ids && self.inside == other.inside
-    }
-}
 
 /// By the folders' local paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

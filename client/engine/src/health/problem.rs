@@ -24,6 +24,9 @@ pub struct Problem {
     pub text: String,
     /// What else to know, in whole sentences.
     pub advice: String,
+    summary: [&'static str; 2],
+    /// What dismisses it, if it can be dismissed.
+    pub(super) dismissal: Option<String>,
     /// What to do.
     #[serde(skip)]
     pub remedy: Remedy,
@@ -68,6 +71,8 @@ impl Problem {
             since_ms,
             text,
             advice: String::new(),
+            summary: kind.summary(),
+            dismissal: None,
             remedy: Remedy::ByHand,
             step: None,
             vault: vault.map(String::from),
@@ -123,6 +128,12 @@ impl Problem {
     pub fn guidance(&self) -> String {
         let command = self.step.as_ref().map(|step| format!("{}: '{}'.", step.label, step.line));
         format!("{} {}", self.advice, command.unwrap_or_default()).trim().into()
+    }
+
+    /// The name of its remedy, that remedy's label, and the words of its command after `potluck`.
+    #[must_use]
+    pub fn command(&self) -> Option<(&str, &str, &[String])> {
+        self.step.as_ref().map(|step| (step.action, step.label, &step.command[..]))
     }
 
     /// All of it, for a terminal.

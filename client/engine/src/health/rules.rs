@@ -58,6 +58,7 @@ impl Status {
                 .advise("What you change here is not backed up. If this computer gives space, let the new one give space first.")
                 .offer(Remedy::Leave);
         }
+        self.local.dismissals.apply(&mut list.problems, self.now_ms);
         list.problems.sort_by_key(|problem| problem.kind);
         list.problems
     }

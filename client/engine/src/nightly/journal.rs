@@ -27,6 +27,9 @@ pub struct Journal {
     pub failures: u32,
     /// The oldest comes first. Only the last of several like failures stays.
     pub runs: Vec<Run>,
+    /// When the good runs of the last 30 days have ended, at most one for each hour.
+    #[serde(default)]
+    pub good_ms: Vec<u64>,
     /// Whether any step is stuck. Earlier versions read only this.
     pub has_failed_step: bool,
     /// How the housekeeping stands.
@@ -158,6 +161,12 @@ impl Journal {
             _ if outcome.is_good() => (self.succeeded_ms, self.failures) = (Some(now_ms), 0),
             Outcome::PutOff => self.failures = self.failures.saturating_sub(1),
             _ => {}
+        }
+        if outcome.is_good() && outcome != Outcome::Nothing {
+            self.good_ms.retain(|ms| {
+                now_ms.abs_diff(*ms) < 31 * super::DAY_MS && ms / super::HOUR_MS != now_ms / super::HOUR_MS
+            });
+            self.good_ms.push(now_ms);
         }
         self.runs.pop_if(|last| last.outcome == outcome && !outcome.is_good());
         self.runs.push(Run { ended_ms: now_ms, outcome, left_out, ..run });

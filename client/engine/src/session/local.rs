@@ -5,6 +5,7 @@ pub(super) mod choices;
 pub(super) mod copies;
 pub(super) mod disk_cache;
 mod disks;
+pub(super) mod erasures;
 pub mod home;
 pub(super) mod lineage;
 mod paper;

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::known_paths::is_precious;
 use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
-use crate::session::{Choices, Moment, Past, Session, SessionError, State};
+use crate::session::{Choices, Erasures, Moment, Past, Session, SessionError, State};
 use crate::vault::snapshot::Identity;
 use crate::vault::tree::Difference;
 use crate::{dates, human};
@@ -98,7 +98,8 @@ impl LargeDeletion {
 
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
         let ((before, old), (after, new)) = ((&before.state, &before.complete), (&after.state, &after.complete));
-        let snapshots = old.difference(new).count() as u64;
+        let erasures = Erasures::of(session.folder());
+        let snapshots = old.difference(new).filter(|gone| !erasures.has_replaced(gone)).count() as u64;
         let mut lost = LostFiles::between(session, before, after, true).await?;
         let had = before.files.saturating_sub(lost.ignored).min(2 * MANY as u64);
         if lost.loss.is_large(had) {

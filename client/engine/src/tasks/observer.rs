@@ -83,7 +83,7 @@ pub async fn waiting<T>(observer: &dyn Observer, what: &str, work: impl Future<O
 }
 
 /// What a task waits for before it writes.
-pub(super) const NEWEST_STATE: &str = "the vault's newest state from enough nodes";
+pub(crate) const NEWEST_STATE: &str = "the vault's newest state from enough nodes";
 
 /// Waits for `work`. After `patience`, calls `notice` and holds its result until the work is done.
 async fn with_patience<T, N>(patience: Duration, work: impl Future<Output = T>, notice: impl FnOnce() -> N) -> T {

@@ -13,6 +13,9 @@ use super::pointer::{Anywhere, PendingPointer, Place, StripeRef, Unsealed};
 /// Longest encoded entry, in bytes.
 pub const ENTRY_LIMIT: usize = 16 << 10;
 
+/// How the key of a half-sent file begins.
+pub(crate) const HALF_SENT_PREFIX: &str = ".potluck-half-sent-";
+
 /// Files up to this many bytes live in their entry.
 pub const INLINE_LIMIT: usize = 256;
 

@@ -204,6 +204,12 @@ impl Gaps {
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
+    /// Whether a folder's entry has a record that names this path or one below it, even an earlier snapshot's record.
+    pub(crate) fn names(entry: &Entry, path: &str) -> bool {
+        let record = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS).and_then(|(_, value)| value.get(8..));
+        record.and_then(|it| Self::decode(it).ok()).is_some_and(|it| it.0.iter().any(|gap| is_within(&gap.path, path)))
+    }
+
     /// The record in a folder's entry, if it is that of the snapshot of this time. A later snapshot without gaps
     /// inherits the entry as it is.
     pub(crate) fn of(entry: &Entry, time_ms: u64) -> Option<Self> {

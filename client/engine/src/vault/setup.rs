@@ -9,7 +9,6 @@ use potluck_proto::encoding::Encoder;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ENTRY_LIMIT, Entry};
-use crate::disks::FolderOnDisk;
 
 const TAG_SETUP: u64 = 25;
 
@@ -121,6 +120,27 @@ pub struct Setup {
     pub is_last: bool,
 }
 
+/// Where a folder lies that is not on the computer's own disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FolderOnDisk {
+    /// Its path from the top of the disk.
+    pub(crate) inside: std::path::PathBuf,
+    /// The identities of its disks, the last one first. Not every disk has one.
+    pub(crate) ids: Vec<String>,
+    /// It is not built into the computer, so it has probably outlived that.
+    pub(crate) is_external: bool,
+    /// A snapshot of this computer's predecessor that has the folder, until its disk has been here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stand_in: Option<String>,
+}
+
+impl FolderOnDisk {
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        !self.ids.is_empty() && self.ids == other.ids && self.inside == other.inside
+    }
+}
+
 impl Setup {
     /// Its record. If that would be too long, the longest texts are left out. Also returns whether all are in it.
     #[must_use]
@@ -160,8 +180,9 @@ impl Setup {
         serde_json::from_slice(Self::record_in(entry)?).ok()
     }
 
-    /// Adds a record to a new entry, if that has room for it.
+    /// Gives an entry a record, if it has room for it.
     pub(crate) fn give(record: Bytes, entry: &mut Entry) {
+        entry.other.retain(|(tag, _)| *tag != TAG_SETUP);
         if entry.identity().len() + record.len() + FRAME_LEN <= ENTRY_LIMIT {
             entry.other.push((TAG_SETUP, record));
             entry.other.sort_by_key(|(tag, _)| *tag);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::base::{Base, Nodes, Stop};
+pub use self::base::{Base, Nodes, Stop, snapshot_folders};
 use self::base::{SNAPSHOTS, after};
 pub use self::contents::{Access, Allocation};
 use self::inodes::{Inodes, Link, ROOT};

@@ -170,7 +170,10 @@ mod tests {
         let table = Arc::default();
         let takes = async |folder: &str, path, succeeds| {
             let (name, id, secret) = Default::default();
-            let locks = Locks::new(&table, &Key { name, id, secret, rights: Rights::ReadWrite, folder: folder.into() });
+            let locks = Locks::new(
+                &table,
+                &Key { name, id, secret, rights: Rights::ReadWrite, folder: folder.into(), snapshots: false },
+            );
             let locks = locks.unwrap();
             let is_taken = locks.lock(&DavPath::new(path).unwrap(), None, None, None, false, true).await.is_ok();
             if succeeds {

@@ -14,7 +14,7 @@ use dav_server::fs::{
     ReadDirMeta,
 };
 use futures_util::future::BoxFuture;
-use futures_util::{TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use potluck_engine::human::hex;
 use potluck_engine::session::objects::{Change, Incoming};
 use potluck_engine::vault::path;
@@ -23,6 +23,7 @@ use potluck_proto::sync::Mutex;
 
 use super::checksums::{self, Checksums};
 use super::plan::{Plan, Step};
+use super::snapshots::{self, SnapshotFolders};
 use crate::body::Pieces;
 use crate::caller::{Caller, modified};
 use crate::fault::{Fault, Outcome};
@@ -67,7 +68,9 @@ pub(super) struct View(Arc<Inner>);
 
 struct Inner {
     caller: Caller,
+    /// The present files, or those of the snapshot that the request is for.
     files: Reader,
+    backups: Option<Arc<SnapshotFolders>>,
     room: Arc<Room>,
     purpose: Purpose,
     plan: Mutex<Plan>,
@@ -76,8 +79,23 @@ struct Inner {
 }
 
 impl View {
-    pub(super) fn new(caller: Caller, files: Reader, room: Arc<Room>, plan: Plan, purpose: Purpose) -> Self {
-        Self(Arc::new(Inner { caller, files, room, purpose, plan: Mutex::new(plan), trouble: Mutex::default() }))
+    pub(super) fn new(
+        caller: Caller,
+        files: Reader,
+        backups: Option<Arc<SnapshotFolders>>,
+        room: Arc<Room>,
+        plan: Plan,
+        purpose: Purpose,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            caller,
+            files,
+            backups,
+            room,
+            purpose,
+            plan: Mutex::new(plan),
+            trouble: Mutex::default(),
+        }))
     }
 
     pub(super) fn trouble(&self) -> Outcome {
@@ -98,6 +116,9 @@ impl View {
     /// The key of a path that is to change.
     fn target(&self, path: &DavPath) -> FsResult<Bytes> {
         let key = self.noted(key_of(&self.0.caller, path))?;
+        if snapshots::holds(&self.0.caller, &key) {
+            return self.noted(Err(Fault::denied("backups cannot be changed")));
+        }
         self.noted(
             (key != self.0.caller.key.root()).then_some(key).ok_or_else(|| Fault::denied("the top folder stays")),
         )
@@ -119,10 +140,37 @@ impl View {
         self.noted((steps.len() < Change::LIMIT).then(|| steps.push(step)).ok_or(Change::TOO_MANY))
     }
 
+    /// The tree that has a key, and its key there.
+    fn locate(&self, key: &Bytes) -> Option<(Reader, Bytes)> {
+        self.0.backups.as_ref().map_or_else(|| Some((self.0.files.clone(), key.clone())), |it| it.locate(key))
+    }
+
+    /// The entry of a snapshot's top, or of a folder above that.
+    fn folder_of_backups(&self, key: &[u8]) -> Option<Entry> {
+        let Some(backups) = &self.0.backups else { return snapshots::holds(&self.0.caller, key).then(Entry::dir) };
+        let (_, time_ms) = backups.above(key)?;
+        Some(Entry { mtime_ns: i64::try_from(time_ms).unwrap_or(0).saturating_mul(1_000_000), ..Entry::dir() })
+    }
+
+    /// Such folders in this one.
+    fn backups_in(&self, folder: &Bytes) -> Vec<About> {
+        if folder.is_empty() && self.0.caller.key.snapshots {
+            return vec![self.about(path::name(snapshots::FOLDER), &Entry::dir())];
+        }
+        let names = self.0.backups.iter().filter_map(|backups| backups.above(folder)).flat_map(|(names, _)| names);
+        names
+            .filter_map(|name| Some(self.about(name, &self.folder_of_backups(&[folder, &b"/"[..], name].concat())?)))
+            .collect()
+    }
+
     /// Links and devices are not shown.
     async fn entry(&self, path: &DavPath) -> FsResult<Entry> {
         let key = self.noted(key_of(&self.0.caller, path))?;
-        let found = self.noted(Box::pin(self.0.files.lookup(&key)).await)?.map(|(_, entry)| entry);
+        if let Some(folder) = self.folder_of_backups(&key) {
+            return Ok(folder);
+        }
+        let (files, inner) = self.locate(&key).ok_or(FsError::NotFound)?;
+        let found = self.noted(Box::pin(files.lookup(&inner)).await)?.map(|(_, entry)| entry);
         let found = found.or_else(|| (key == self.0.caller.key.root()).then(Entry::dir));
         found.filter(|entry| matches!(entry.kind, Kind::File | Kind::Dir)).ok_or(FsError::NotFound)
     }
@@ -146,14 +194,16 @@ impl View {
             }
             _ => {}
         }
-        let (mut listing, mut page) = (self.0.files.list(folder)?, Vec::new());
+        let Some((files, inner)) = self.locate(folder) else { return Ok(None) };
+        let (mut listing, mut page) = (files.list(&inner)?, Vec::new());
         last.iter().for_each(|last| listing.resume_after(last));
         while page.len() < PAGE
             && let Some(child) = listing.next().await?
         {
             let (entry, key) = (child.entry.unwrap_or_else(Entry::dir), last.insert(child.key));
             let is_shown = matches!(entry.kind, Kind::File | Kind::Dir)
-                && !(folder.is_empty() && path::name(key) == RESERVED.as_bytes());
+                && !(inner.is_empty() && path::name(key) == RESERVED.as_bytes())
+                && !(folder.is_empty() && snapshots::holds(&self.0.caller, key));
             page.extend(is_shown.then(|| self.about(path::name(key), &entry)));
         }
         Ok((!page.is_empty()).then_some((page, last)))
@@ -192,6 +242,8 @@ impl DavFileSystem for View {
     fn read_dir<'a>(&'a self, path: &'a DavPath, _: ReadDirMeta) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
             let start = (self.clone(), self.noted(key_of(&self.0.caller, path))?, None);
+            let backups =
+                self.backups_in(&start.1).into_iter().map(|about| Ok(Box::new(about) as Box<dyn DavDirEntry>));
             let pages = stream::try_unfold(start, |(view, folder, last)| async {
                 let page = view.noted(view.page(&folder, last).await)?;
                 let boxed = |about| Ok(Box::new(about) as Box<dyn DavDirEntry>);
@@ -199,7 +251,7 @@ impl DavFileSystem for View {
                     (stream::iter(Vec::from_iter(page.into_iter().map(boxed))), (view, folder, last))
                 }))
             });
-            Ok(Box::pin(pages.try_flatten()) as _)
+            Ok(Box::pin(stream::iter(Vec::from_iter(backups)).chain(pages.try_flatten())) as _)
         })
     }
 

@@ -1,5 +1,6 @@
 //! `potluck snapshots`, `forget`, `tag` and `diff`: list and manage snapshots.
 
+pub(in crate::cli) mod erase;
 mod forget;
 
 use clap::Args;

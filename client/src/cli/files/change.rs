@@ -123,6 +123,10 @@ pub(crate) async fn rm(context: &Context<'_>, rm: Rm) -> anyhow::Result<ExitCode
     for path in &rm.paths {
         match find(&reader, path).await {
             Err(SessionError::NotFound(_)) if rm.force => continue,
+            Err(error @ SessionError::NotFound(_)) => {
+                context.screen.note("rm changes only present files. 'potluck forget --erase PATH' changes the backups");
+                return Err(error.into());
+            }
             Err(error) => return Err(error.into()),
             Ok((_, entry)) if entry.kind == Kind::Dir && !rm.recursive => {
                 let path = human::name(path.as_bytes());

@@ -36,6 +36,9 @@ pub(super) enum KeyCommand {
         /// Its program keeps and deletes its own backups in that folder: no daily snapshots of it, and no alarm
         #[arg(long, requires = "folder", conflicts_with_all = ["read_only", "append_only"])]
         rotates: bool,
+        /// Over WebDAV it also sees all backups, read-only, in the folder .snapshots
+        #[arg(long, conflicts_with = "folder")]
+        snapshots: bool,
         #[command(flatten)]
         options: Options,
     },
@@ -60,20 +63,23 @@ impl KeyCommand {
 }
 
 fn object(key: &Key) -> Value {
-    json!({ "name": key.name, "id": key.id, "rights": key.rights, "folder": format!("/{}", key.folder) })
+    let Key { name, id, rights, folder, snapshots, .. } = key;
+    json!({ "name": name, "id": id, "rights": rights, "folder": format!("/{folder}"), "snapshots": snapshots })
 }
 
 pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> anyhow::Result<()> {
     let keys = Keys::of(vault);
     match command {
-        KeyCommand::Add { name, read_only, append_only, folder, rotates, .. } => {
+        KeyCommand::Add { name, read_only, append_only, folder, rotates, snapshots, .. } => {
             let rights = if append_only { Rights::AppendOnly } else { Rights::ReadWrite };
             let folder = folder.replace(std::path::MAIN_SEPARATOR, "/");
             let may_rotate = !read_only && !append_only && !folder.trim_matches('/').is_empty();
             anyhow::ensure!(may_rotate || !rotates, Usage("only a folder can rotate, not the whole vault".into()));
             let is_asked = may_rotate && !rotates && !screen.json && stdin().is_terminal() && stderr().is_terminal();
             let rotates = rotates || (is_asked && prompt::yes(ROTATES, false)?);
-            let key = keys.add(&name, if read_only { Rights::ReadOnly } else { rights }, &folder)?;
+            let rights = if read_only { Rights::ReadOnly } else { rights };
+            let key =
+                if snapshots { keys.add_with_snapshots(&name, rights) } else { keys.add(&name, rights, &folder) }?;
             let mut object = object(&key);
             object["secret"] = json!(key.secret);
             if screen.json {

@@ -26,7 +26,7 @@ use crate::vault::sheet::RecoverySheet;
 /// Longest answer, in bytes.
 const ANSWER_LIMIT: u64 = 1 << 20;
 
-struct Relay<'a>(&'a Screen);
+pub(super) struct Relay<'a>(pub(super) &'a Screen);
 
 /// `potluck agent guide`: sets this computer up, and leaves the first backup to the agent.
 pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
@@ -43,14 +43,18 @@ pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Resu
     Ok(context.screen.raw(OwnNode::find(host(context), None)?.examine(deputy, &key)?.as_bytes())?)
 }
 
+pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
+    let mut line = Zeroizing::new(String::new());
+    if std::io::stdin().lock().take(ANSWER_LIMIT).read_line(&mut line)? == 0 {
+        return Err(Interrupted.into());
+    }
+    Ok(serde_json::from_str(&line)?)
+}
+
 impl Relay<'_> {
-    fn exchange(&self, question: Value, trouble: Option<&str>) -> anyhow::Result<Answer> {
+    pub(super) fn exchange(&self, question: Value, trouble: Option<&str>) -> anyhow::Result<Answer> {
         self.0.raw(Zeroizing::new(format!("{}\n", json!({ "question": question, "trouble": trouble }))).as_bytes())?;
-        let mut line = Zeroizing::new(String::new());
-        if std::io::stdin().lock().take(ANSWER_LIMIT).read_line(&mut line)? == 0 {
-            return Err(Interrupted.into());
-        }
-        Ok(serde_json::from_str(&line)?)
+        read_line()
     }
 
     /// Shows a paper until the user has typed one of its words.

@@ -121,6 +121,9 @@ fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
 fn open_disk(disk: &Path) -> Result<(), MachineError> {
     refuse_private_mount(disk)?;
     let shelf = disk.join(SHELF);
+    if shelf.is_symlink() {
+        return Err(MachineError::Process(format!("{} is a link: name the disk itself", crate::human::path(&shelf))));
+    }
     let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
     let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {
         MachineError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))

@@ -10,6 +10,7 @@ use potluck_proto::whereabouts::is_global;
 
 use super::Wishes;
 use super::guide::{Answer, Asker, Guide, Question, refuse};
+use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice};
 use crate::machine::join::Join;
 
@@ -61,8 +62,17 @@ pub(super) fn settle<G: Guide>(
         return Ok(about);
     }
     let port = about.listen.port();
-    let read = |answer: &Answer| match Address::read(&answer.address, port) {
-        _ if answer.address.trim().is_empty() => Ok(None),
+    let read = |answer: &Answer| outside_address(&answer.address, port);
+    match asker.until(Question::Door { forward: &how_to_forward(port), has_refused: about.maps_port }, read)? {
+        Some(place) => Ok(join.advertise(&place)?),
+        None => Ok(about),
+    }
+}
+
+/// Reads a home's outside address. `None` for an empty text.
+pub(crate) fn outside_address(typed: &str, port: u16) -> Result<Option<Address>, MachineError> {
+    match Address::read(typed, port) {
+        _ if typed.trim().is_empty() => Ok(None),
         Ok(place) if !leads_in(&place) => {
             refuse("that works only inside this house. Your router's page shows the outside address")
         }
@@ -70,11 +80,13 @@ pub(super) fn settle<G: Guide>(
             refuse(format!("an invite holds a name of at most {HOST_LIMIT} letters"))
         }
         place => place.map(Some).or_else(refuse),
-    };
-    match asker.until(Question::Door { forward: &how_to_forward(port), has_refused: about.maps_port }, read)? {
-        Some(place) => Ok(join.advertise(&place)?),
-        None => Ok(about),
     }
+}
+
+/// Whether an invitation from this node names an address that a friend in another house could use.
+pub(crate) fn has_way_in(about: &About) -> bool {
+    let doors = about.known_members().map(|table| table.doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
+    doors.iter().any(|(_, door)| leads_in(door) && !matches!(door, Address::Numeric(SocketAddr::V6(_))))
 }
 
 /// Whether this machine behind a router could open a second way in, while the whole cluster depends on one.

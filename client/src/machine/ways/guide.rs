@@ -98,6 +98,8 @@ pub(crate) struct Answer {
     pub(crate) folders: Vec<String>,
     pub(crate) skipped: Vec<PathBuf>,
     pub(crate) computer: Option<usize>,
+    /// The number of the chosen option in an errand's form.
+    pub(crate) option: usize,
     pub(crate) backup: Option<String>,
     pub(crate) yes: bool,
     pub(crate) commands: bool,

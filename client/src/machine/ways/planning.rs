@@ -23,7 +23,7 @@ const TWIN: &str = "Another computer has the same key, and loses it too. If you 
                     --new-key' there.";
 
 const HANDOVER: &str = "The old computer makes one more backup, and then stops. If it gives space, it goes on with \
-                        that until you run 'potluck leave' there.";
+                        that until it leaves the club: on its page, or with 'potluck leave'.";
 
 const FOLLOWS: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
 

@@ -2,6 +2,7 @@
 /** @import { Entry, Putting, Source } from "./types" */
 import { call } from "./agent.js";
 import { agrees, attempt, count, date, fill, make, part, size, typed } from "./dom.js";
+import { errandButton } from "./errand.js";
 import { chooseFolder } from "./folders.js";
 
 const WATCH_MS = 300;
@@ -41,7 +42,21 @@ export function actions(entries, sources, said) {
     button(entries.length > 1 || first?.kind === "folder" ? "Download as zip" : "Download", async () => {
       make("a", { href: await call("ticket", { items, download: true }), download: "" }).click();
     }),
+    ...(first && entries.length === 1 ? [errandButton("Remove from all backups…", { do: "erase", key: first.key }, said)] : []),
   ];
+}
+
+/**
+ * Puts what this computer's last backup has of a path into a folder that the user picks.
+ * @param {string} path
+ */
+export async function putStoredVersionBack(path) {
+  const source = (await call("sources", {})).find(({ own, complete }) => own && complete)?.id ?? "";
+  const key = [...new TextEncoder().encode(path.slice(1))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+  const into = await chooseFolder();
+  if (!into) return;
+  await call("put-back", { items: [{ source, key }], replace: false, into });
+  watchPutting(true);
 }
 
 /** @param {Putting} putting */

@@ -1,9 +1,10 @@
 // The copies on disks of the member's own.
 /** @import { Copy } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, capital, fill, make, part, typed } from "./dom.js";
+import { agrees, attempt, capital, fill, make, part, plainly, size, typed } from "./dom.js";
 
 const folder = typed("copy-folder", HTMLInputElement);
+const disk = typed("copy-disk", HTMLSelectElement);
 let shown = "";
 
 /** @param {Copy[]} copies */
@@ -17,14 +18,28 @@ export function showCopies(copies) {
       return "It is left alone from now on.";
     });
     const button = make("button", { onclick, ariaLabel: `Stop updating ${path}` }, "Stop");
-    return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, capital(text))), button);
+    return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, ...plainly(capital(text)))), button);
   }));
 }
 
+function showField() {
+  folder.required = disk.value === "";
+  part("copy-elsewhere").hidden = !folder.required;
+}
+
+export async function offerDisks() {
+  // Without the list, the folder can still be typed.
+  const disks = await call("disks", {}).catch(() => []);
+  const options = disks.map(({ path, name, total }) => new Option(`${name} (${size(total)})`, `${path.replace(/[/\\]$/, "")}/Potluck`));
+  fill("copy-disk", ...options, new Option("Another place", ""));
+  showField();
+}
+
+disk.onchange = showField;
 part("copy-form").onsubmit = (event) => {
   event.preventDefault();
   attempt("copies-said", async () => {
-    showCopies(await call("copy", { folder: folder.value.trim(), keep: true }));
+    showCopies(await call("copy", { folder: disk.value || folder.value.trim(), keep: true }));
     folder.value = "";
     return "The copy begins within a minute, and is updated whenever its disk is there.";
   }, "Looking at the folder…");

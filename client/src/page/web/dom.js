@@ -1,4 +1,5 @@
 // Builds elements from text, never from HTML, and words sizes and times.
+import { plainPart } from "./plain.js";
 
 /**
  * @template {HTMLElement} Type
@@ -46,6 +47,15 @@ export function fill(id, ...children) {
 /** @param {string} text */
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
+/** @param {(Node | string)[]} children */
+export const folded = (...children) => make("details", {}, make("summary", {}, "Details"), make("p", {}, ...children));
+
+/**
+ * A text without commands, ids and the system's errors. If it had any, all of it follows, folded away.
+ * @param {string} text
+ */
+export const plainly = (text) => (plainPart(text) === text ? [text] : [plainPart(text), folded(text)]);
+
 /**
  * Does some work, and shows its sentence or its error in the element `id`.
  * @param {string} id
@@ -54,7 +64,7 @@ export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export async function attempt(id, work, meanwhile = "") {
   const say = (/** @type {string} */ text, isError = false) => {
     part(id).classList.toggle("error", isError);
-    fill(id, text);
+    fill(id, ...plainly(text));
   };
   say(meanwhile);
   try {
@@ -126,3 +136,17 @@ const DATES = new Intl.DateTimeFormat(undefined, {
 
 /** @param {number} ms */
 export const date = (ms) => DATES.format(Math.min(ms, 8e15));
+
+/**
+ * Moves a bar, and returns the same in words.
+ * @param {string} id
+ * @param {import("./types").Progress | null} progress
+ */
+export function showProgress(id, progress) {
+  const bar = typed(id, HTMLProgressElement);
+  if (progress?.total && progress.bytes < progress.total) bar.value = progress.bytes / progress.total;
+  else bar.removeAttribute("value");
+  if (!progress) return "";
+  const total = progress.total ? ` of ${size(progress.total)}` : "";
+  return `${size(progress.bytes)}${total}${progress.seconds_left ? `, about ${span(progress.seconds_left)} left` : ""}`;
+}

@@ -128,7 +128,7 @@ function card(entry, signal) {
     sight.observe(tile);
   }
   const where = entry.deleted !== undefined && entry.folder && `in ${entry.folder.split("/").at(-2)}`;
-  const about = [entry.deleted && "deleted", entry.forgotten && "kept only for some more days", !isFolder && size(entry.size), where].filter(Boolean).join(", ");
+  const about = [entry.deleted && "deleted", entry.forgotten && "kept only for some more days", (!isFolder || entry.size > 0) && size(entry.size), where].filter(Boolean).join(", ");
   const box = make("input", { type: "checkbox", ariaLabel: `Choose ${entry.name}` });
   box.onchange = () => {
     if (!chosen.delete(entry)) chosen.add(entry);

@@ -77,7 +77,10 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
     return make("li", {}, make("div", {}, opener, make("label", {}, box, make("bdi", {}, name)), bytes), below);
   };
   const { path: home } = await call("folders", {});
-  const outside = selection.folders.filter((path) => !isWithin(path, home)).map((path) => branch(path, path));
+  // A drive letter is no path of this tree. It is found below the whole machine.
+  const disks = (await call("disks", {})).filter(({ path }) => path.startsWith("/") && !isWithin(home, path));
+  const named = selection.folders.filter((path) => !isWithin(path, home) && !disks.some((disk) => disk.path === path));
+  const outside = [...named.map((path) => branch(path, path)), ...disks.map(({ path, name }) => branch(path, `The disk ${name}`))];
   tree.replaceChildren(branch(home, "My home folder", true), ...outside, branch("/", "The whole machine"));
   paint();
 }

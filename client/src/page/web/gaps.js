@@ -1,7 +1,9 @@
-// What this computer's backup lacks, and the club. Both come with the verdict.
-/** @import { Gap, Member, Status } from "./types" */
+// What this computer's backup lacks. It comes with the verdict.
+/** @import { Gap, Status } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, capital, count, fill, make, part, size, span, typed } from "./dom.js";
+import { putStoredVersionBack } from "./back.js";
+import { agrees, attempt, count, fill, make, part, size } from "./dom.js";
+import { askAgain } from "./errand.js";
 
 /** Each kind's cause, and what mends it. */
 const KINDS = new Map([
@@ -14,11 +16,9 @@ const KINDS = new Map([
   ["changed", "kept changing while it was read. Close its program"],
   ["attributes", "is stored without some extended attributes"],
   ["database", "belongs to a running database, and is probably stored broken. Back up a dump of it, and untick this folder"],
-  ["damaged", "looks damaged on this computer’s disk. Rename it, put the stored version back, and have the disk checked"],
+  ["damaged", "looks damaged on this computer’s disk. Fetch the stored version, compare the two, and have the disk checked"],
   ["unrecovered", "has not come back from the lost computer. Each backup tries again"],
 ]);
-
-const tells = typed("tells-club", HTMLInputElement);
 
 /**
  * @param {string} text
@@ -26,11 +26,8 @@ const tells = typed("tells-club", HTMLInputElement);
  */
 const button = (text, work) => make("button", { onclick: () => attempt("home-said", work) }, text);
 
-/**
- * @param {Gap} gap
- * @param {() => void} askAgain
- */
-function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }, askAgain) {
+/** @param {Gap} gap */
+function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
   const what = `${paths > 1 ? `Each of ${count(paths, "path")} in it` : "It"} ${KINDS.get(kind) ?? "was left out"}.`;
   const earlier = kind === "changed" ? "The last quiet version is kept too." : "An earlier version stands in.";
   const about = [what, bytes > 0 && `${size(bytes)}.`, standIns >= paths && earlier].filter(Boolean).join(" ");
@@ -41,29 +38,15 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }, askAg
     await call("accept-gap", { kind, path });
     askAgain();
   });
-  return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, about)), ...(kind === "link" ? [keep] : []), accept);
+  const remedy = kind === "link" ? [keep] : kind === "damaged" ? [button("Fetch the stored version", () => putStoredVersionBack(path))] : [];
+  return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, about)), ...remedy, accept);
 }
 
-/** @param {Member} member */
-function memberLine({ name, own, last_backup_ms: ms, machines }) {
-  const backup = ms === null ? "No backup is known." : `Last backup ${span((Date.now() - ms) / 1000)} ago.`;
-  const states = machines.map(([label, state]) => `${label} is ${state}`).join(", ");
-  const about = make("small", {}, states ? `${backup} ${capital(states)}.` : backup);
-  return make("li", {}, make("div", {}, make("bdi", {}, own ? `${name} (you)` : name), about));
-}
-
-/**
- * @param {Status} status
- * @param {() => void} askAgain
- */
-export function showGapsAndClub({ gaps, club, concerns, computer }, askAgain) {
+/** @param {Status} status */
+export function showGaps({ gaps, concerns, computer }) {
   const open = (gaps ?? []).filter((gap) => !gap.accepted);
   part("gaps-part").hidden = open.length === 0;
-  fill("gaps", ...open.map((gap) => gapLine(gap, askAgain)));
+  fill("gaps", ...open.map(gapLine));
   part("restores-only").hidden = !computer || part("back-up").hidden === false || !concerns.some(({ kind }) => kind === "unsaved");
   part("restores-only").onclick = () => attempt("home-said", async () => (await call("choose", { restores_only: true }), askAgain()));
-  part("club-part").hidden = club.length === 0;
-  fill("club", ...club.map(memberLine));
-  tells.checked = club.some((member) => member.own && member.tells_club);
-  tells.onchange = () => attempt("home-said", async () => (await call("choose", { tells_club: tells.checked }), askAgain()));
 }

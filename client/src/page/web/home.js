@@ -1,10 +1,13 @@
 // The first screen. It never goes on showing a "Yes" that it cannot confirm.
-/** @import { Activity, Status } from "./types" */
+/** @import { Activity, Problem, Status } from "./types" */
 import { call } from "./agent.js";
-import { showDoors } from "./club.js";
-import { showCopies } from "./copies.js";
-import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
-import { showGapsAndClub } from "./gaps.js";
+import { showClub } from "./club.js";
+import { offerDisks, showCopies } from "./copies.js";
+import { attempt, capital, count, date, fill, folded, make, part, plainly, showProgress, size, span, typed } from "./dom.js";
+import { showDoors } from "./doors.js";
+import { showGaps } from "./gaps.js";
+import { showNights } from "./nights.js";
+import { plainPart } from "./plain.js";
 import { showProblems } from "./problems.js";
 
 /** How long a verdict is shown before it is asked again, and one that is not known. */
@@ -20,6 +23,8 @@ let dueMs = 0;
 let isAsking = false;
 let isPaused = false;
 let lastRun = "";
+/** Counts the changes, as a verdict that was asked before one is out of date. */
+let changes = 0;
 let lastGood = "";
 /** @type {Status | null} */
 let status = null;
@@ -30,13 +35,17 @@ let status = null;
  */
 const tile = (id, figure, note = "") => fill(id, make("p", { className: "figure" }, figure), make("small", {}, note));
 
-/** @param {Status["safety"]} verdict */
-function showVerdict({ answer, text, advice }) {
-  const plain = (/** @type {string} */ words) => words.replace(/\bthe zone(s?) /g, "the home$1 ");
+/**
+ * @param {Status["safety"]} verdict
+ * @param {Problem} [problem] The one that the verdict names. It has shown its own advice.
+ */
+function showVerdict({ answer, text, advice }, problem) {
+  const homely = (/** @type {string} */ words) => words.replace(/\bthe zone(s?) /g, "the home$1 ").replace(/ of one vault/g, "");
   const [, first = "", rest = ""] = text.match(/^([^.:]*)[.:]? ?(.*)$/s) ?? [];
+  const isPlain = plainPart(rest) === rest;
   part("verdict").className = answer;
-  fill("answer", make("strong", {}, `${first}.`), " ", capital(plain(rest)));
-  fill("advice", plain(advice ?? ""));
+  fill("answer", make("strong", {}, plainPart(`${first}.`) || `${capital(answer)}.`), " ", !isPlain && problem ? problem.summary[0] : capital(homely(plainPart(rest))));
+  if (!problem) fill("advice", ...(isPlain ? plainly(homely(advice ?? "")) : [plainPart(advice ?? ""), folded(text, " ", advice ?? "")]));
 }
 
 /** @param {unknown} why */
@@ -46,16 +55,18 @@ const doubt = (why) => showVerdict({ answer: "unknown", text: `Not known: ${why 
 async function askVerdict(undelivered) {
   if (status && Date.now() > dueMs + VERDICT_MS) doubt("asking the machines again");
   isAsking = true;
-  const asked = lastRun;
+  const asked = changes;
+  const hasNode = await showDoors();
   status = await call("verdict", {}).catch((error) => (doubt(error), null));
   isAsking = false;
-  dueMs = Date.now() + (asked !== lastRun ? 0 : status && status.safety.answer !== "unknown" ? VERDICT_MS : UNKNOWN_MS);
+  dueMs = Date.now() + (asked !== changes ? 0 : status && status.safety.answer !== "unknown" ? VERDICT_MS : UNKNOWN_MS);
   if (!status) return;
   const { answer, last_backup: last, room, share } = status;
-  showVerdict(answer);
-  showProblems(status, undelivered);
-  showDoors();
-  showGapsAndClub(status, () => (dueMs = 0));
+  const role = { hasNode, governs: hasNode && status.club.some(({ own, nodes }) => own && nodes.some(({ invites }) => invites)) };
+  showVerdict(answer, showProblems(status, undelivered, role));
+  showGaps(status);
+  showClub(status, role);
+  offerDisks();
   if (last) {
     const age = (Date.now() - last.time_ms) / 1000;
     const about = `${date(last.time_ms)}, ${size(last.bytes)} of ${last.host}${last.complete ? "" : ", not finished"}`;
@@ -82,16 +93,12 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
   fill("pause", pause ? "Resume" : "Pause");
   part("pause-time").hidden = isPaused;
   part("back-up").ariaDisabled = String(working);
-  const bar = typed("backup-bar", HTMLProgressElement);
-  bar.hidden = !working;
-  if (progress?.total && progress.bytes < progress.total) bar.value = progress.bytes / progress.total;
-  else bar.removeAttribute("value");
-  const total = progress?.total ? ` of ${size(progress.total)}` : "";
-  const left = progress?.seconds_left ? `, about ${span(progress.seconds_left)} left` : "";
+  part("backup-bar").hidden = !working;
+  const done = showProgress("backup-bar", progress);
   const step = STEPS.get(progress?.progress ?? "") ?? "";
-  fill("working", progress ? `${step}${size(progress.bytes)}${total} read${left}` : working ? "Backing up…" : "");
+  fill("working", progress ? step + done : working ? "Backing up…" : "");
   const lines = runs.map(({ begun_ms: ms, text: [first = "", ...rest] }) =>
-    make("li", {}, make("time", {}, date(ms)), make("div", {}, first, ...rest.map((text) => make("small", {}, capital(text))))));
+    make("li", {}, make("time", {}, date(ms)), make("div", {}, ...plainly(first), ...rest.map((text) => make("small", {}, ...plainly(capital(text)))))));
   if (lines.length > 0) fill("runs", ...lines);
 }
 
@@ -116,7 +123,12 @@ function showRecovery(activity) {
   lines.push(...reasons);
   const title = !ended ? "Your files are coming back" : lost > 0 || recovery.partial ? "Not all your files are back"
     : recovery.provisional ? "Newer files may follow" : "Your files are back";
-  fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, line)));
+  fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, ...plainly(line))));
+}
+
+function noteChange() {
+  changes += 1;
+  dueMs = Math.min(dueMs, Date.now());
 }
 
 export async function refresh() {
@@ -126,17 +138,22 @@ export async function refresh() {
     if (activity) showActivity(activity);
     else tile("next", "Not planned here", "Choose folders under Settings.");
     showRecovery(activity);
+    part("nights-part").hidden = !activity;
+    if (activity) showNights(activity);
     part("copies-part").hidden = !activity;
     showCopies(activity?.copies ?? []);
     const run = JSON.stringify([activity?.runs[0], activity?.undelivered]);
-    if (run !== lastRun) [lastRun, dueMs] = [run, Math.min(dueMs, Date.now())];
-    if (!isAsking && Date.now() >= dueMs && !part("home-view").hidden) askVerdict(activity?.undelivered ?? []);
+    if (run !== lastRun) noteChange();
+    lastRun = run;
+    const isShown = !part("home-view").hidden || !part("club-view").hidden;
+    if (!isAsking && Date.now() >= dueMs && isShown) askVerdict(activity?.undelivered ?? []);
   } catch (error) {
     doubt(error);
     dueMs = 0;
   }
 }
 
+addEventListener("changed", noteChange);
 part("back-up").onclick = () => attempt("home-said", async () => {
   if (part("back-up").ariaDisabled === "true") return;
   part("back-up").ariaDisabled = "true";

@@ -2,14 +2,16 @@
 import { enter, isLocked } from "./agent.js";
 import { watchPutting } from "./back.js";
 import { part } from "./dom.js";
+import { askAgain } from "./errand.js";
 import { showFind } from "./find.js";
 import { refresh } from "./home.js";
 import { showSettings } from "./settings.js";
 import { clearSetup, followSetup } from "./setup.js";
+import { showStorage } from "./storage.js";
 
 const REFRESH_MS = 1000;
 const SETUP_MS = 300;
-const VIEWS = ["home", "find", "settings", "setup"];
+const VIEWS = ["home", "find", "storage", "club", "settings", "setup"];
 
 let isSettingUp = false;
 
@@ -25,15 +27,17 @@ async function route() {
   for (const link of part("tabs").querySelectorAll("a")) link.ariaCurrent = link.hash === `#${view}` ? "page" : null;
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   if (view === "find") showFind(folder, isNew);
+  if (view === "storage") showStorage();
+  if (isNew && (view === "home" || view === "club")) askAgain();
   if (view === "settings") showSettings();
 }
 
 addEventListener("hashchange", route);
+addEventListener("errand", route);
 // Nothing of the files stays in a locked page. It is not loaded again, as another program may have the port by now.
 addEventListener("locked", () => {
-  for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text"]) part(id).replaceChildren();
+  for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text", "map", "storage-list", "storage-trail"]) part(id).replaceChildren();
   part("putting").hidden = true;
-  part("invitation").hidden = true;
   clearSetup();
   route();
 });

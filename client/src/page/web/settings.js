@@ -2,6 +2,7 @@
 /** @import { Devices, Saved, Settings } from "./types" */
 import { call } from "./agent.js";
 import { agrees, attempt, date, fill, make, part, typed } from "./dom.js";
+import { errandButton } from "./errand.js";
 import { showTree } from "./folders.js";
 import { showMailServer } from "./mail.js";
 
@@ -55,12 +56,13 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
 /** @param {Devices} known */
 function showDevices({ devices, may_change: mayChange, needs_words: needsWords }) {
   [part("device-form").hidden, part("words-field").hidden, words.value] = [!mayChange, !needsWords, ""];
-  const lines = devices.map(({ name, revoked, own, writes, deletes, since_ms: ms }) => {
+  const lines = devices.map(({ name: id, revoked, own, writes, deletes, since_ms: ms }) => {
+    const name = id.replace(/^machine:(.+)-[0-9a-f]{8}$/, "$1");
     const may = deletes ? "do everything" : writes ? "read and back up" : "read";
     const about = revoked ? "Revoked." : `${own ? "This machine. " : ""}It may ${may}, since ${date(ms)}.`;
     const onclick = () => attempt("devices-said", async () => {
       if (!(await agrees(`Revoke ${name}? It can then neither read nor back up. Its backups stay.`, "Revoke"))) return "";
-      showDevices(await call("revoke", { name, words: words.value }));
+      showDevices(await call("revoke", { name: id, words: words.value }));
       return `${name} is revoked.`;
     });
     const button = make("button", { onclick, ariaLabel: `Revoke ${name}`, hidden: revoked || own || !mayChange }, "Revoke");
@@ -84,5 +86,6 @@ for (const id of ["form", "device-form"]) part(id).addEventListener("submit", (e
 part("device-form").onsubmit = () => attempt("devices-said", async () => {
   const token = await call("add-device", { name: typed("device-name", HTMLInputElement).value, words: words.value });
   showDevices(await call("devices", {}));
-  return `Whoever has this line can read all your backups. Run it on the new device:\npotluck vault join ${token}`;
+  return `Whoever has this code can read all your backups. On the new device, choose “This is another computer of mine”, and paste it:\n${token}`;
 }, "Adding…");
+fill("uninstall", errandButton("Remove Potluck from this computer…", { do: "uninstall" }, "devices-said"));

@@ -1,7 +1,7 @@
-// The ways in. The agent asks; this only shows each question, and keeps no answer.
-/** @import { Answer, Outlook, Plan, Question, Selection, Stand } from "./types" */
+// The ways in, and the errands. The agent asks; this only shows each question, and keeps no answer.
+/** @import { Answer, Form, Outlook, Plan, Question, Selection, Stand } from "./types" */
 import { call } from "./agent.js";
-import { attempt, capital, count, date, fill, make, part, size, span, typed } from "./dom.js";
+import { attempt, capital, count, date, fill, folded, make, part, plainly, showProgress, size, span, typed } from "./dom.js";
 import { chooseFolder, showTree } from "./folders.js";
 
 /** @typedef {{ title: string, parts: (Node | string)[], read: () => Answer, go?: string }} Screen */
@@ -130,12 +130,12 @@ function recovery(/** @type {Plan} */ plan) {
     text(`${size(bytes)} come back from ${name}, as they were on ${date(ms)}. Small and recent files come first.`),
     make("ul", { className: "lines" }, ...moves.map(([old, now]) => make("li", {}, make("bdi", {}, old), "→", make("bdi", {}, now)))),
     text(`Nothing here is overwritten. If a file’s place is taken, it goes into ${aside}.`),
-    ...notes.map((note) => make("p", { className: "said error" }, note)),
+    ...notes.map((note) => make("p", { className: "said error" }, ...plainly(note))),
     ...(plan.asks_backup ? [offered] : []),
     ...(backups.length > 1 ? [make("label", { className: "field" }, "The backup that comes back", any)] : []),
     ...(bytes > free ? [make("p", { className: "said error" }, `Only ${size(free)} are free there. Choose a folder on a larger disk.`)] : []),
     make("p", { className: "row" }, elsewhere),
-    ...settings.map((sentence) => text(sentence)),
+    ...settings.map((sentence) => text(...plainly(sentence))),
     ...(commands ? [text("Its nightly backup also had these lines. They can run programs, or delete backups."), make("pre", {}, commands), consent] : []),
     text(isOut || plan.replaces ? "" : `${name} will be shut out of your backups.`),
   ];
@@ -184,7 +184,9 @@ function alone() {
     [false, "Back up now all the same", "That helps if you delete a file by mistake."],
     [true, "Wait for the first friend", ""],
   ], false);
-  const [label, disk] = field("Or give space on another disk. Type a folder there", make("input", {}));
+  const disk = make("select", {}, new Option("This computer’s own disk", ""));
+  const label = make("label", { className: "field" }, "Or give space on another disk", disk);
+  attempt("setup-said", async () => disk.append(...(await call("disks", {})).map(({ name, path, free }) => new Option(`${name} (${size(free)} free)`, path))));
   return {
     title: "Until a friend joins",
     parts: [text("Your backups would lie on the same disk as your files. That protects little: if the disk fails, both are gone."), list, label],
@@ -218,10 +220,28 @@ function paper(/** @type {Extract<Question, { ask: "sheet" | "key" }>} */ { ask,
 }
 
 /** @returns {Screen} */
+function form(/** @type {Form} */ { title, lines, warnings, options, field: asked, letter, details, go }) {
+  const [list, chosen] = choice(options.map(([label, note], at) => [at, label, note]), 0);
+  const [label, input] = field(asked?.label ?? "", asked?.is_long ? make("textarea", { rows: 3 }) : make("input", { value: asked?.value ?? "" }));
+  const [frame, copy] = field("The text to send", make("textarea", { id: "invitation", rows: 10, readOnly: true, value: letter }));
+  copy.onfocus = () => copy.select();
+  const parts = [
+    ...lines.map((line) => text(...plainly(line))),
+    ...warnings.map((warning) => make("p", { className: "said error" }, warning)),
+    options.length > 0 ? list : "",
+    asked ? label : "",
+    letter && frame,
+    details && folded(details),
+  ];
+  return { title, parts, go, read: () => ({ text: input.value, option: chosen() }) };
+}
+
+/** @returns {Screen} */
 function screenOf(/** @type {Question} */ question) {
   const [label, address] = field("Address", make("input", {}));
   const read = () => ({ address: address.value });
   switch (question.ask) {
+    case "form": return form(question);
     case "way": return way();
     case "words": return words(question.needs_address);
     case "computer": return computer(question);
@@ -251,13 +271,17 @@ function screenOf(/** @type {Question} */ question) {
 }
 
 /** @param {Stand} stand */
-function show({ turn, asked, warnings, error, ended }) {
+function show({ turn, asked, warnings, error, ended, progress, is_errand: isErrand }) {
   const isWaiting = !asked && !ended;
+  const question = asked?.question;
   typed("setup-fields", HTMLFieldSetElement).disabled = !asked;
   part("setup-wait").hidden = !isWaiting;
-  part("setup-go").hidden = ended;
-  part("setup-anew").hidden = !ended && (!asked || asked.question.ask === "way");
-  fill("setup-warnings", ...warnings.map((warning) => text(`${capital(warning)}`)));
+  fill("setup-progress", showProgress("setup-wait", isWaiting ? progress : null));
+  part("setup-go").hidden = ended || (!asked && !screen) || (question?.ask === "form" && !question.go);
+  part("setup-anew").hidden = !ended && (!question || question.ask === "way" || (question.ask === "form" && question.is_last));
+  fill("setup-anew", !isErrand ? "Back to the first question" : ended ? "Back" : "Cancel");
+  if (isErrand && !screen) fill("setup-title", ended ? "That cannot be done now" : "One moment…");
+  fill("setup-warnings", ...warnings.map((warning) => text(...plainly(capital(warning)))));
   if (error) attempt("setup-said", () => Promise.reject(new Error(error)));
   if (!asked || turn === shown) return;
   // A question that comes again keeps what was typed.
@@ -272,13 +296,15 @@ function show({ turn, asked, warnings, error, ended }) {
   }
   shown = turn;
   part("setup-said").classList.toggle("error", asked.trouble !== null);
-  fill("setup-said", asked.trouble ? `${capital(asked.trouble)}.` : "");
+  const trouble = plainly(asked.trouble ? `${capital(asked.trouble)}.` : "");
+  fill("setup-said", asked.trouble && !trouble[0] ? "That has not worked." : "", ...trouble);
 }
 
 /** Takes the words off the page. */
 export function clearSetup() {
   [screen, shown] = [null, -1];
   part("setup-body").replaceChildren();
+  fill("setup-said");
   delete part("setup-form").dataset.ask;
 }
 
@@ -288,7 +314,7 @@ export async function followSetup() {
   if (stand && (!stand.ended || stand.error)) return (show(stand), true);
   clearSetup();
   part("arrived").hidden = !stand?.warnings.length;
-  fill("arrived", make("h2", {}, "Potluck is set up, but note this"), ...(stand?.warnings ?? []).map((warning) => text(capital(warning))));
+  fill("arrived", make("h2", {}, "Potluck is set up, but note this"), ...(stand?.warnings ?? []).map((warning) => text(...plainly(capital(warning)))));
   return false;
 }
 

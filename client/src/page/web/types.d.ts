@@ -24,10 +24,16 @@ export interface Source {
 
 export interface Copy { folder: string; text: string }
 
+export interface Progress { progress: string; bytes: number; total?: number; seconds_left?: number }
+
+export interface StoragePart extends Item { name: string; bytes: number; is_folder: boolean; time_ms: number }
+
 export interface Activity {
   copies: Copy[];
   working: boolean;
-  progress: { progress: string; bytes: number; total?: number; seconds_left?: number } | null;
+  progress: Progress | null;
+  good_ms: number[];
+  since_ms: number;
   waits_for: "paused" | "metered" | "battery" | "hours" | null;
   next_ms: number;
   paused_until_ms: number | null;
@@ -53,8 +59,22 @@ export interface Outlook {
 
 export interface Listed { name: string; time_ms: number; bytes: number; folders: string[]; remark: string | null }
 
+/** See `cli/setup/errands.rs`. */
+export type Errand =
+  | { do: "address" | "space" | "move" | "join-again" | "leave" | "uninstall" | "invite" | "scheme" | "hand-over" | "take-over" }
+  | { do: "confirm"; machines: string[] }
+  | { do: "remove"; machines: string[]; vaults: string[] }
+  | { do: "erase"; key: string }
+  | { do: "remedy"; action: string; subject: string };
+
+export interface Form {
+  title: string; lines: string[]; warnings: string[]; options: [string, string][]; letter: string; details: string;
+  field: { label: string; value: string; is_long: boolean } | null; go: string; is_last: boolean;
+}
+
 /** See `machine/ways/guide.rs`. */
 export type Question =
+  | ({ ask: "form" } & Form)
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
   | { ask: "alone" } | { ask: "harm"; consequences: string }
   | { ask: "earlier"; name: string }
@@ -70,12 +90,12 @@ export type Question =
 
 export interface Answer {
   way?: string; text?: string; address?: string; folders?: string[]; skipped?: string[]; computer?: number | null;
-  yes?: boolean; commands?: boolean; backup?: string;
+  yes?: boolean; commands?: boolean; backup?: string; option?: number;
 }
 
 export interface Stand {
   turn: number; asked: { question: Question; trouble: string | null } | null;
-  warnings: string[]; error: string | null; ended: boolean;
+  warnings: string[]; error: string | null; ended: boolean; is_errand: boolean; progress: Progress | null;
 }
 
 interface Ran<Result> { result: Result; warnings: string[] }
@@ -83,12 +103,23 @@ interface Ran<Result> { result: Result; warnings: string[] }
 export interface Gap { kind: string; path: string; count: number; bytes: number; stand_ins: number; accepted: boolean }
 
 export interface Member {
-  name: string; own: boolean; last_backup_ms: number | null; tells_club: boolean; machines: [string, string][];
+  name: string; own: boolean; last_backup_ms: number | null; tells_club: boolean; nodes: Machine[]; vaults: string[];
 }
 
-export interface Remedy { action: string; label: string; line: string }
+export interface Machine {
+  id: string; name: string | null; state: string; used_bytes: number; capacity_bytes: number; invites: boolean;
+  vetted: boolean; seen_ms: number | null;
+}
 
-export interface Problem { kind: string; text: string; advice: string; remedy: Remedy | null }
+/** Which buttons a member sees. The nodes decide what it may do. */
+export interface Role { hasNode: boolean; governs: boolean }
+
+export interface Remedy { action: string; label: string; line: string; command: string[] }
+
+export interface Problem {
+  kind: string; summary: [string, string]; text: string; advice: string; subject: string; remedy: Remedy | null;
+  dismissal: string | null;
+}
 
 export interface Status {
   answer: Status["safety"];
@@ -101,6 +132,7 @@ export interface Status {
   other_backups: unknown[] | null;
   problems: Problem[];
   room: { cluster_bytes: number | null; quota_bytes: number | null };
+  shares: { name: string; given_bytes: number; taken_bytes: number }[] | null;
   share: { given_bytes: number; taken_bytes: number } | null;
 }
 
@@ -127,7 +159,11 @@ export interface Calls {
   "guide": [{ answer?: [number, Answer]; anew: boolean }, Stand | null];
   "doors": [Nothing, { machines: { id: string; name: string; address: string | null; invites: boolean }[]; has_node: boolean }];
   "reach": [{ deputy?: string; key: string }, Ran<{ why: string; steps: string[]; deputy: string | null }>];
-  "invite": [{ name: string }, Ran<{ token: string }>];
+  "errand": [{ errand: Errand }, null];
+  "dismiss": [{ token: string }, null];
+  "disks": [Nothing, { path: string; name: string; free: number; total: number }[]];
+  "storage": [{ folder?: Item }, { parts: StoragePart[]; rest: number }];
+  "room-use": [Nothing, { present: number; old_versions: number; deleted: number; deleted_until_ms: number | null }];
   "activity": [Nothing, Activity | null];
   "verdict": [Nothing, Status];
   "back-up": [Nothing, null];

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use potluck_proto::id::VaultId;
+use potluck_proto::durable;
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::verdict::Overview;
 use potluck_proto::wire;
 use serde::Serialize;
 
+use crate::nightly::HOUR_MS;
 use crate::session::Session;
 
 /// One member.
@@ -21,6 +23,41 @@ pub(crate) struct Member {
     pub(crate) tells_club: bool,
     /// Each machine's name and state.
     pub(crate) machines: Vec<(String, &'static str)>,
+    /// More about the same machines.
+    pub(crate) nodes: Vec<MemberMachine>,
+    /// The ids of its vaults.
+    pub(crate) vaults: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct MemberMachine {
+    id: String,
+    name: Option<String>,
+    state: &'static str,
+    used_bytes: u64,
+    capacity_bytes: u64,
+    invites: bool,
+    vetted: bool,
+    /// When this computer last found it up.
+    seen_ms: Option<u64>,
+}
+
+/// Notes the machines that are up, and returns when each was last. Losing the file only loses those times.
+fn note_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
+    const FILE: &str = "seen.json";
+    let old: BTreeMap<String, u64> = session.folder().computers_note(FILE);
+    let up = session.cluster().members().view().up;
+    let hour_ms = session.now_ms() / HOUR_MS * HOUR_MS;
+    let seen =
+        |node: NodeId| Some((node.short(), up.contains(&node).then_some(hour_ms).or(old.get(&node.short()).copied())?));
+    let new = BTreeMap::from_iter(overview.members.iter().filter_map(|machine| seen(machine.id)));
+    let write = || durable::replace(&session.folder().of_computer().join(FILE), &serde_json::to_vec(&new)?);
+    if new != old
+        && let Err(error) = write()
+    {
+        tracing::debug!(%error, "cannot note which machines are up");
+    }
+    new
 }
 
 /// The members by name. A vault without a known owner, and a zone without a vault, are members of their own.
@@ -42,16 +79,26 @@ pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wir
         let (member, (made_ms, tells_club)) =
             (members.entry(zone).or_default(), known.remove(&Some(vault)).unwrap_or_default());
         member.name = table.owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
+        member.vaults.push(vault.to_string());
         member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));
         (member.own, member.tells_club) = (member.own || vault == session.vault_id(), member.tells_club || tells_club);
     }
+    let seen_ms = note_seen(session, overview);
+    let club = session.cluster().members().club();
     for machine in &overview.members {
         let new = || Member { name: machine.zone.clone(), ..Member::default() };
-        members
-            .entry(machine.zone.clone())
-            .or_insert_with(new)
-            .machines
-            .push((machine.label.clone(), machine.state.name()));
+        let member = members.entry(machine.zone.clone()).or_insert_with(new);
+        member.machines.push((machine.label.clone(), machine.state.name()));
+        member.nodes.push(MemberMachine {
+            id: machine.id.short(),
+            name: machine.name.clone(),
+            state: machine.state.name(),
+            used_bytes: machine.used_bytes,
+            capacity_bytes: machine.capacity_bytes,
+            invites: club.inviters().any(|inviter| inviter == machine.id),
+            vetted: session.cluster().members().is_vetted(&machine.id),
+            seen_ms: seen_ms.get(&machine.id.short()).copied(),
+        });
     }
     members.into_values().collect()
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use potluck_proto::id::DeviceId;
 
+use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
 use crate::session::{Choices, Copies, Lineage, RecoveryStanding, VaultFolder};
@@ -32,6 +33,7 @@ pub struct LocalFacts {
     pub(crate) waits_for_first_friend: bool,
     pub(crate) lineage: Lineage,
     pub(crate) words_checked_ms: Option<u64>,
+    pub(crate) dismissals: Dismissals,
     pub(crate) copies: Copies,
     /// The mounts that the last run has not entered, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
@@ -63,6 +65,7 @@ impl LocalFacts {
             waits_for_first_friend: waits_for_first_friend(vault),
             lineage: Lineage::of(vault),
             words_checked_ms: vault.words_checked_ms(),
+            dismissals: Dismissals::of(vault),
             copies: Copies::of(vault),
             omitted_mounts,
             version: env!("CARGO_PKG_VERSION").into(),

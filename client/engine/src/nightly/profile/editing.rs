@@ -90,6 +90,22 @@ impl Profile {
         self.set_paths("exclude-path", &[excluded, inside].concat())
     }
 
+    /// Leaves a path out, also if it is or holds one of the folders.
+    pub fn drop_path(&mut self, path: &Path) -> Result<(), ProfileError> {
+        let mut folders = self.paths("paths")?;
+        folders.retain(|folder| !folder.starts_with(path) && !real(folder).is_some_and(|it| it.starts_with(path)));
+        self.set_paths("paths", &folders)?;
+        let holds_it =
+            |folder: &PathBuf| path.starts_with(folder) || real(folder).is_some_and(|it| path.starts_with(it));
+        let mut excluded = self.paths("exclude-path")?;
+        // A list in a file may name any path.
+        let has_list = ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|it| it.has(key)));
+        if (has_list || folders.iter().any(holds_it)) && !excluded.iter().any(|other| path.starts_with(other)) {
+            excluded.push(path.into());
+        }
+        self.set_paths("exclude-path", &excluded)
+    }
+
     /// Replaces the file.
     pub fn save(&self) -> Result<(), ProfileError> {
         durable::replace(&self.path, self.text.as_bytes())

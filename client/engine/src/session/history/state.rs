@@ -65,7 +65,7 @@ pub struct State {
     pub sweep: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
-    pub(in crate::session) unread: bool,
+    pub(crate) unread: bool,
     /// The commits of guests that could not be merged.
     pub(in crate::session) unheard: Vec<Unheard>,
     /// Tree nodes from an in-memory merge, which are stored nowhere else.

@@ -24,7 +24,9 @@ use crate::session::read::traversal::{Trees, all_trees};
 use crate::session::write::outcome::Committed;
 use crate::session::write::quota::{Sparse, worth_moving};
 use crate::session::write::writer::Writer;
-use crate::session::{ListedSnapshot, Losses, Moved, Progress, Reader, Session, SessionError, State, is_loss};
+use crate::session::{
+    Erasures, ListedSnapshot, Losses, Moved, Progress, Reader, Session, SessionError, State, is_loss,
+};
 use crate::vault::commit::{Commit, RootPointer};
 use crate::vault::entry::ChunkRef;
 use crate::vault::{VaultError, unwritable};
@@ -110,6 +112,7 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
     let (mut plan, mut sparse) =
         (Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() }, Vec::new());
     plan.lacks_data = needed.lacks_data;
+    let erased: HashSet<StripeId> = Erasures::of(session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
     let mut take = |stripe, live: u64, facts: Option<Facts>| {
         (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
         // An unavailable stripe stays where it is.
@@ -119,7 +122,8 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
         };
         plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
         let unused = u64::from(data_len).saturating_sub(live);
-        sparse.extend((unused as f64 > dead * f64::from(data_len)).then_some(Sparse { stripe, live, dead: unused }));
+        let must_move = unused as f64 > dead * f64::from(data_len) || erased.contains(&stripe);
+        sparse.extend(must_move.then_some(Sparse { stripe, live, dead: unused }));
     };
     session.each_stripe(&needed, &mut take).await;
     let room = if sparse.is_empty() { 0 } else { session.room_to_move(session.growth_in_one_delay(state).await).await };

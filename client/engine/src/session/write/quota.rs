@@ -161,11 +161,18 @@ impl Session {
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
 
-    /// The bytes of shards that this vault's member can count on, without borrowing.
-    fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
+    /// The club as these nodes report it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn club_by(&self, nodes: &[NodeStatus]) -> Club {
         let members = self.cluster().members();
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        let club = Club::clone(&members.club()).with_reports(&members.view().table, reports);
+        Club::clone(&members.club()).with_reports(&members.view().table, reports)
+    }
+
+    /// The bytes of shards that this vault's member can count on, without borrowing.
+    fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
+        let club = self.club_by(nodes);
         let own = club.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(&self.vault_id()));
         let files = own.and_then(|member| member.room_before).unwrap_or(0);
         (files / club.scheme().k() as u64).saturating_mul(club.scheme().n() as u64)

@@ -13,6 +13,7 @@ use super::versions::Versions;
 use crate::dates;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State, is_loss, latest};
 use crate::vault::entry::Entry;
+use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Absent, Detail, Loaded, Root};
 use crate::volume::VolumeError;
 use crate::volume::staging::Origin;
@@ -197,11 +198,18 @@ fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: &Versions)
 
 /// Names the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
 fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
+    let all = snapshot_folders(session, kept, SNAPSHOTS).into_iter();
+    all.map(|(key, snapshot)| (key, (snapshot.files, snapshot.time_ms))).collect()
+}
+
+/// The snapshots by the keys of their folders, which begin with `top`.
+#[must_use]
+pub fn snapshot_folders(session: &Session, kept: &[ListedSnapshot], top: &[u8]) -> BTreeMap<Bytes, Snapshot> {
     let mut folders = BTreeMap::new();
     let mut add = |kept: &ListedSnapshot, names: &[String]| {
-        let mut keys = names.iter().map(|name| Bytes::from([SNAPSHOTS, name.as_bytes(), b"/"].concat()));
+        let mut keys = names.iter().map(|name| Bytes::from([top, name.as_bytes(), b"/"].concat()));
         if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
-            folders.insert(free, (kept.snapshot.files.clone(), kept.snapshot.time_ms));
+            folders.insert(free, kept.snapshot.clone());
         }
     };
     for kept in kept {

@@ -1,5 +1,7 @@
 //! `potluck forget`: its options, and the table of what became of each snapshot.
 
+use std::path::PathBuf;
+
 use clap::{Args, ValueEnum};
 use owo_colors::Style;
 use potluck_engine::nightly::{ProfileError, Section};
@@ -87,6 +89,12 @@ pub(crate) struct Forget {
         requires = "prune"
     )]
     accept_loss: Vec<String>,
+    /// Instead, erase this file or folder from all snapshots, or from those of --host, and from the nightly backup
+    #[arg(long, value_name = "PATH")]
+    erase: Option<PathBuf>,
+    /// With --erase: end the delay of all deleted data, as 'potluck prune --now' does. It needs your words
+    #[arg(long)]
+    now: bool,
     /// Only show what would be forgotten
     #[arg(long, short = 'n')]
     dry_run: bool,
@@ -124,6 +132,8 @@ impl Forget {
             group_by: if group_by.is_empty() { vec![Group::Host, Group::Paths] } else { group_by },
             prune: section.switch("prune")?,
             accept_loss: prune::accepted_losses(section)?,
+            erase: section.one("erase", Section::path)?,
+            now: section.switch("now")?,
             dry_run: section.switch("dry-run")?,
             options: Options::read(section)?,
         })
@@ -163,6 +173,15 @@ impl Forget {
 }
 
 pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Result<ExitCode> {
+    if let Some(path) = &args.erase {
+        // Without snapshots, only rules make a task.
+        let has_choice = !args.ids.is_empty() || args.task().is_ok();
+        let FilterFlags { host, tag, path: paths } = args.filter;
+        let is_alone = !has_choice && tag.is_empty() && paths.is_empty();
+        anyhow::ensure!(is_alone, Usage("--erase takes one path, and chooses snapshots only by --host".into()));
+        return Box::pin(super::erase::erase(context, path, host, args.now, args.dry_run)).await;
+    }
+    anyhow::ensure!(!args.now, Usage("--now needs --erase. After other changes, run 'potluck prune --now'".into()));
     let (screen, options) = (context.screen, args.task()?);
     let session = context.open().await?;
     // A prune names the state's doubts itself.

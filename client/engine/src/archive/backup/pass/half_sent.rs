@@ -12,10 +12,8 @@ use potluck_proto::id::Digest;
 use crate::archive::walk::Found;
 use crate::os::FileMetadata;
 use crate::session::{Draft, Reader, SessionError, Taken, Writer};
-use crate::vault::entry::{Content, Entry, Kind};
+use crate::vault::entry::{Content, Entry, HALF_SENT_PREFIX, Kind};
 use crate::vault::tree::Scan;
-
-const KEY_PREFIX: &str = ".potluck-half-sent-";
 
 /// A start of up to so many bytes gets no entry. A stopped backup may have read as much of each file that is waiting.
 const READ_AHEAD: u64 = 8 << 20;
@@ -25,7 +23,7 @@ const READ_AHEAD: u64 = 8 << 20;
 pub(super) struct HalfSentFiles(BTreeMap<Bytes, Entry>);
 
 fn key_for(file: &[u8]) -> Bytes {
-    format!("{KEY_PREFIX}{}", Digest::of(file)).into()
+    format!("{HALF_SENT_PREFIX}{}", Digest::of(file)).into()
 }
 
 fn bytes_in(entry: &Entry) -> u64 {
@@ -39,7 +37,7 @@ fn bytes_in(entry: &Entry) -> u64 {
 impl HalfSentFiles {
     /// Those that a draft takes over from its parent.
     pub(super) async fn of(parent: &Reader) -> Result<Self, SessionError> {
-        let mut scan = Scan::new(parent.keys(), &parent.root, KEY_PREFIX.into());
+        let mut scan = Scan::new(parent.keys(), &parent.root, HALF_SENT_PREFIX.into());
         let mut entries = BTreeMap::new();
         while let Some((key, entry)) = scan.next(parent).await? {
             if entry.kind == Kind::HALF_SENT {

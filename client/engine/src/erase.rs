@@ -1,0 +1,178 @@
+//! Erases a path from all backups: it rewrites the snapshots, repacks what held its bytes and names, and checks that.
+//!
+//! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
+
+mod rewriting;
+
+use std::collections::BTreeSet;
+use std::io;
+
+use serde::Serialize;
+
+use self::rewriting::Target;
+use crate::archive::databases::COMPANIONS;
+use crate::nightly::{AgentFile, Journal};
+use crate::session::{Erasures, ListedSnapshot, Progress, Session, State};
+use crate::tasks::NEWEST_STATE;
+use crate::tasks::prune::{Prune, PruneOptions};
+use crate::tasks::{Observer, TaskError, waiting};
+use crate::vault::snapshot::Snapshot;
+
+/// What to erase.
+pub struct Erasure {
+    target: Target,
+    /// Only from the backups of the computer with this name.
+    host: Option<String>,
+}
+
+/// What an erasure would take.
+#[derive(Debug, Default, Serialize)]
+pub struct ErasePreview {
+    #[serde(skip)]
+    snapshots: Vec<ListedSnapshot>,
+    /// The ids of the snapshots that have the path, the oldest first.
+    pub ids: Vec<String>,
+    /// Their computers.
+    pub hosts: BTreeSet<String>,
+    /// How many of them have nothing else, and go as a whole.
+    pub emptied: u64,
+    /// The files beside it that go too, by what their names add to its name.
+    pub companions: &'static [&'static str],
+    pub in_present_files: bool,
+    /// The size of its largest version.
+    pub bytes: u64,
+}
+
+/// How an erasure has ended.
+#[derive(Debug, Serialize)]
+pub struct Erased {
+    /// The stripes that still hold some of it, as there was no room to repack them. Later prunes here go on.
+    pub blocks_left: u64,
+    /// Until when the nodes keep it for the vault's delay, in milliseconds since 1970. Their trash follows that.
+    pub kept_until_ms: Option<u64>,
+}
+
+impl ErasePreview {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.snapshots.is_empty() && !self.in_present_files
+    }
+
+    /// The times of the first and of the last snapshot.
+    #[must_use]
+    pub fn span_ms(&self) -> Option<[u64; 2]> {
+        Some([self.snapshots.first()?, self.snapshots.last()?].map(|kept| kept.snapshot.time_ms))
+    }
+}
+
+fn refuse<T>(why: &str) -> Result<T, TaskError> {
+    Err(io::Error::other(why).into())
+}
+
+impl Erasure {
+    /// `path` is in the form of a snapshot's paths.
+    pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
+        Ok(Self { target: Target::of(path)?, host })
+    }
+
+    /// Whether an earlier erasure on this computer has left something to repack.
+    #[must_use]
+    pub fn is_unfinished(session: &Session) -> bool {
+        !Erasures::of(session.folder()).stripes.is_empty()
+    }
+
+    /// Fails unless all backups can be read. It changes nothing.
+    pub async fn preview(&self, session: &Session, state: &State) -> Result<ErasePreview, TaskError> {
+        let (all, unlisted) = session.snapshots_that_are_listed(state).await?;
+        if state.unread || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
+            return refuse(
+                "some backups cannot be read now, and may have that path. Try again when more machines are on",
+            );
+        }
+        let mut preview = ErasePreview::default();
+        let mut links = 0;
+        let is_meant = |kept: &ListedSnapshot| {
+            self.host.as_ref().is_none_or(|host| potluck_proto::text::same_name(host, &kept.snapshot.host))
+        };
+        for kept in Vec::from_iter(all.into_iter().filter(is_meant)) {
+            let reader = session.reader(&state.at(&kept.snapshot)).with_catalog();
+            if let Some(bytes) = self.target.bytes_in(&reader).await? {
+                links += usize::from(self.target.is_link_in(&reader).await?);
+                if preview.companions.is_empty() && self.target.is_database_in(&reader).await? {
+                    preview.companions = &COMPANIONS;
+                }
+                preview.emptied += u64::from(self.target.is_all_of(&kept.snapshot));
+                preview.bytes = preview.bytes.max(bytes);
+                preview.hosts.insert(kept.snapshot.host.clone());
+                preview.ids.push(kept.id.clone());
+                preview.snapshots.push(kept);
+            }
+        }
+        if links > 0 && links == preview.ids.len() {
+            return refuse("that is only a link. Name the file or folder that it leads to");
+        }
+        if let (None, Some(bytes)) = (&self.host, self.target.bytes_in(&session.reader(state)).await?) {
+            preview.bytes = preview.bytes.max(bytes);
+            preview.in_present_files = true;
+        }
+        Ok(preview)
+    }
+
+    /// With `now`, it also ends the delay of all that has been deleted, for which the session needs the vault's words.
+    pub async fn run(
+        &self,
+        session: &Session,
+        now: bool,
+        progress: &Progress,
+        observer: &dyn Observer,
+    ) -> Result<Erased, TaskError> {
+        session.may_remove()?;
+        Box::pin(self.rewrite(session, observer)).await?;
+        let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
+        Box::pin(prune.accept().await?.run(progress, observer)).await?;
+
+        let state = session.state().await?;
+        if !self.preview(session, &state).await?.is_empty() {
+            return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
+        }
+        let needed = session.needed_stripes(&state).await?;
+        Erasures::change(session.folder(), |it| {
+            it.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
+        })?;
+        let delay_ms = session.guard().delay.as_millis() as u64;
+        Ok(Erased {
+            blocks_left: Erasures::of(session.folder()).stripes.len() as u64,
+            kept_until_ms: (delay_ms > 0 && !now).then(|| session.now_ms() + delay_ms),
+        })
+    }
+
+    /// Replaces all snapshots in one commit.
+    async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
+        let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+        let state = writer.settle().await?.clone();
+        let preview = self.preview(session, &state).await?;
+        if preview.is_empty() {
+            return Ok(());
+        }
+        let vault = session.folder();
+        let mut journal = Journal::read(vault);
+        for old in &preview.snapshots {
+            let reader = session.reader(&state.at(&old.snapshot)).with_catalog();
+            let id = self.target.rewrite(&mut writer, &reader, old).await?;
+            let losses = journal.chores.shrunk.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id));
+            losses.for_each(|loss| loss.before.clone_from(&id));
+        }
+        if preview.in_present_files {
+            writer.remove(self.target.file(), true).await?;
+        }
+        // After the commit, nothing could tell any more which stripes held the path.
+        let stripes = writer.stripes_with_dropped_data().await?;
+        Erasures::change(vault, |erasures| {
+            erasures.stripes.extend(stripes.iter().map(ToString::to_string));
+            let replaced = preview.snapshots.iter().map(|old| Snapshot::identity(&old.snapshot));
+            erasures.add_replaced(replaced, session.now_ms());
+        })?;
+        writer.commit().await?;
+        if journal.chores.shrunk.is_empty() { Ok(()) } else { Ok(journal.write(vault).map_err(io::Error::other)?) }
+    }
+}

@@ -1,0 +1,114 @@
+//! Rewrites one snapshot without a path. Its author, time, set-up and other gaps stay.
+//!
+//! Its list of paths stays too, as that list says which series of backups it belongs to.
+
+use bytes::Bytes;
+
+use crate::archive::databases::{self, COMPANIONS, HEADER};
+use crate::session::{Draft, ListedSnapshot, Reader, SessionError, Writer};
+use crate::vault::entry::{Entry, HALF_SENT_PREFIX, Kind};
+use crate::vault::gaps::{Gaps, is_within};
+use crate::vault::path;
+use crate::vault::setup::Setup;
+use crate::vault::snapshot::Snapshot;
+use crate::vault::tree::Scan;
+
+/// A path, which may be a file in one snapshot and a folder in another.
+pub(super) struct Target {
+    file: Bytes,
+    folder: Bytes,
+    /// As a gap names it.
+    name: String,
+}
+
+impl Target {
+    pub(super) fn of(path: &[u8]) -> Result<Self, SessionError> {
+        let file = path::file(path)?;
+        Ok(Self { folder: path::dir_of(&file), name: format!("/{}", String::from_utf8_lossy(&file)), file })
+    }
+
+    pub(super) fn file(&self) -> &[u8] {
+        &self.file
+    }
+
+    /// Its size in a tree; `None` if the tree does not even name it.
+    pub(super) async fn bytes_in(&self, reader: &Reader) -> Result<Option<u64>, SessionError> {
+        Ok(match reader.lookup(&self.file).await? {
+            Some((_, entry)) => Some(entry.size.saturating_add(reader.size_below(&self.folder).await?)),
+            None => first_folder(reader, None).await?.filter(|(_, it)| Gaps::names(it, &self.name)).map(|_| 0),
+        })
+    }
+
+    pub(super) async fn is_link_in(&self, reader: &Reader) -> Result<bool, SessionError> {
+        Ok(reader.get(&self.file).await?.is_some_and(|entry| entry.kind == Kind::Symlink))
+    }
+
+    /// Whether it is an SQLite database, whose logs have its newest rows.
+    pub(super) async fn is_database_in(&self, reader: &Reader) -> Result<bool, SessionError> {
+        let file = reader.get(&self.file).await?.filter(|it| it.kind == Kind::File && databases::may_be_one(it.size));
+        let Some(file) = file else { return Ok(false) };
+        Ok(reader.open(file).read_at(0, HEADER.len()).await? == HEADER)
+    }
+
+    pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
+        let is_erased = |named: &Bytes| path::dir(named).is_ok_and(|key| key.starts_with(&self.folder));
+        !snapshot.paths.is_empty() && !snapshot.is_of_present_files() && snapshot.paths.iter().all(is_erased)
+    }
+
+    /// Returns the new id. A snapshot of nothing else is forgotten.
+    pub(super) async fn rewrite(
+        &self,
+        writer: &mut Writer,
+        reader: &Reader,
+        old: &ListedSnapshot,
+    ) -> Result<Option<String>, SessionError> {
+        let mut header = old.snapshot.clone();
+        if self.is_all_of(&header) {
+            return writer.forget([old.key.clone()]).await.map(|()| None);
+        }
+        let mut draft = Draft::after(Some(&header));
+        if self.is_database_in(reader).await? {
+            for ending in COMPANIONS {
+                writer.draw(&mut draft, databases::key_of(&self.file, ending), None).await?;
+            }
+        }
+        if reader.get(&self.file).await?.is_some() {
+            writer.draw(&mut draft, self.file.clone(), None).await?;
+        }
+        // A half-sent file has no name, so each may be one of these.
+        for prefix in [self.folder.clone(), HALF_SENT_PREFIX.into()] {
+            let mut scan = Scan::new(reader.keys(), &header.files, prefix);
+            while let Some((key, entry)) = scan.next(reader).await? {
+                if entry.kind == Kind::HALF_SENT || key.starts_with(&self.folder) {
+                    writer.draw(&mut draft, key, None).await?;
+                }
+            }
+        }
+        let firsts = first_folder(reader, None).await?.zip(first_folder(reader, Some(&self.folder)).await?);
+        if let Some(((old_key, old_first), (key, mut first))) = firsts {
+            if let Some(record) = Setup::record_in(&old_first).filter(|_| key != old_key) {
+                Setup::give(record.clone(), &mut first);
+            }
+            let recorded = Gaps::of(&old_first, header.time_ms);
+            if recorded.is_some() || Gaps::names(&first, &self.name) {
+                let all = recorded.unwrap_or_else(|| Gaps::unnamed(header.left_out));
+                let gaps = Gaps::from_iter(all.all().iter().filter(|gap| !is_within(&gap.path, &self.name)).cloned());
+                header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
+                gaps.give(&mut first, header.time_ms);
+            }
+            writer.draw(&mut draft, key, Some(first)).await?;
+        }
+        Ok(Some(writer.keep_as(old.by, &mut draft, header.clipped(), Some(old.key.clone())).await?.id))
+    }
+}
+
+/// The entry that carries a snapshot's records, or that will carry them `without` a folder.
+async fn first_folder(reader: &Reader, without: Option<&Bytes>) -> Result<Option<(Bytes, Entry)>, SessionError> {
+    let mut scan = reader.scan(Bytes::new());
+    while let Some((key, entry)) = scan.next().await? {
+        if entry.kind == Kind::Dir && without.is_none_or(|folder| !key.starts_with(folder)) {
+            return Ok(Some((key, entry)));
+        }
+    }
+    Ok(None)
+}

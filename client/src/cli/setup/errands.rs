@@ -1,0 +1,69 @@
+//! What a member does on the page after the set-up. An errand is a few forms, each of which shows the consequences
+//! before its button acts.
+//!
+//! It is a process of its own, so that the desktop asks once for an administrator's rights, and no words stay in the
+//! agent's memory. It decides nothing that a command would not.
+
+mod backups;
+mod club;
+mod form;
+mod machine;
+
+use serde::Deserialize;
+
+use self::form::Dialogue;
+use super::relay::read_line;
+use crate::cli::context::Context;
+use crate::page::Key;
+
+/// Machines and vaults are named by the first digits of their ids.
+#[derive(Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
+enum Errand {
+    Address,
+    Space,
+    Move,
+    JoinAgain,
+    Leave,
+    Uninstall,
+    Invite,
+    Confirm {
+        machines: Vec<String>,
+    },
+    Remove {
+        machines: Vec<String>,
+        vaults: Vec<String>,
+    },
+    Scheme,
+    HandOver,
+    TakeOver,
+    Erase {
+        key: Key,
+    },
+    /// The remedy of the problem that the engine lists with this subject.
+    Remedy {
+        action: String,
+        subject: String,
+    },
+}
+
+/// `potluck agent errand`: the first line of standard input says which.
+pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
+    let page = Dialogue { context };
+    match read_line()? {
+        Errand::Address => machine::address(&page),
+        Errand::Space => machine::space(&page),
+        Errand::Move => machine::move_to_disk(&page),
+        Errand::JoinAgain => Box::pin(machine::join_again(&page)).await,
+        Errand::Leave => Box::pin(machine::leave(&page)).await,
+        Errand::Uninstall => Box::pin(machine::uninstall(&page)).await,
+        Errand::Invite => Box::pin(club::invite(&page)).await,
+        Errand::Confirm { machines } => club::confirm(&page, &machines),
+        Errand::Remove { machines, vaults } => Box::pin(club::remove(&page, &machines, &vaults)).await,
+        Errand::Scheme => Box::pin(club::scheme(&page)).await,
+        Errand::HandOver => club::hand_over(&page),
+        Errand::TakeOver => club::take_over(&page),
+        Errand::Erase { key } => Box::pin(backups::erase(&page, &key.0)).await,
+        Errand::Remedy { action, subject } => Box::pin(backups::remedy(&page, &action, &subject)).await,
+    }
+}

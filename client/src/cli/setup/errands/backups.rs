@@ -1,0 +1,82 @@
+//! The errands about the member's own backups: erasing a path, and the remedies that have no errand of their own.
+
+use std::process::Command;
+
+use anyhow::{Context as _, bail, ensure};
+use potluck_engine::health::Remedy;
+
+use super::form::{Dialogue, Form, SHEET};
+use super::machine::set_up_again;
+use crate::cli::backups::snapshots::erase::Erasing;
+use crate::cli::status;
+use crate::machine::elevation;
+use crate::machine::ways::{Guide, Loss, Way, Wishes};
+use crate::{ExitCode, human};
+
+pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
+    let session = page.session().await?;
+    ensure!(session.may_remove().is_ok(), "this computer may not delete backups without your passphrase");
+    let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
+    let mut erasing = Erasing::plan(&session, &path, None).await?;
+    ensure!(!erasing.preview.is_empty(), "no backup has that any more");
+    if erasing.preview.hosts.len() > 1 {
+        let hosts = Vec::from_iter(erasing.preview.hosts.clone());
+        let form = Form::new("From which computer’s backups?", "Next").option("From all of them", "");
+        let form =
+            hosts.iter().fold(form, |form, host| form.option(format!("Only {}", human::name(host.as_bytes())), ""));
+        let host = page.until(form, |answer| Ok(answer.option.checked_sub(1).map(|at| hosts[at].clone())))?;
+        erasing = Erasing::plan(&session, &path, host).await?;
+    }
+    let days = session.guard().delay.as_secs().div_ceil(86_400);
+    let label = format!(
+        "Deleted data stays for {}, in case of a mistake. To free all of it at once, type the 24 words of your sheet",
+        human::count(days, "day")
+    );
+    let form = Form::new("Remove from all backups", "Remove it")
+        .say_all(erasing.sentences()?)
+        .long_field_if(true, if days > 0 { &label } else { SHEET });
+    let now = page.until(form, |answer| match answer.text.trim() {
+        "" if days > 0 => Ok(false),
+        words => page.take_words(words).and_then(|()| page.context.unlock(&session)).map(|()| true),
+    })?;
+    let (_, sentences) = erasing.run(page.context, now).await?;
+    session.close().await;
+    page.show(Form::last("It is removed").say_all(sentences))
+}
+
+/// The command comes from the engine's list of problems, and never from the page.
+pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> anyhow::Result<()> {
+    let problems = Box::pin(status::unattended(page.context, None)).await?.problems();
+    let mut offers = problems.iter().filter(|it| it.subject == subject).filter_map(|it| Some((it, it.command()?)));
+    let (problem, (_, label, words)) =
+        offers.find(|(_, (name, ..))| *name == action).context("that problem is over")?;
+    let form = Form::new(label, "Continue").say(format!("The reason: {}. {}", problem.text, problem.advice));
+    let ask_words = |form: Form| page.until(form.long_field_if(true, SHEET), |answer| page.take_words(&answer.text));
+    match &problem.remedy {
+        Remedy::NewKey => return set_up_again(page, Way::NewKey, Wishes::default()).await,
+        Remedy::RecoverEarlier { backup } => {
+            let loss = Loss { backup: Some(backup.clone()), ..Loss::default() };
+            return set_up_again(page, Way::Lost, Wishes { loss, ..Wishes::default() }).await;
+        }
+        Remedy::CheckSheet => return ask_words(form).and_then(|()| page.show(Form::last("Your sheet is right"))),
+        Remedy::PrintSheet => {
+            ask_words(form)?;
+            let session = Box::pin(page.context.open_as_owner()).await?;
+            session.cluster().refresh().await?;
+            return page.relay().hand_over(&session.recovery_sheet()?, false).map(drop);
+        }
+        Remedy::Retire { .. } | Remedy::AcceptLoss => ask_words(form)?,
+        Remedy::Undelete { .. } | Remedy::CheckData => page.show(form)?,
+        Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
+        // A profile can run programs, and a computer that may be the infected one should not get the words.
+        _ => bail!("that needs a terminal. {}", problem.guidance()),
+    }
+    let secret = page.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(words).arg("--home").arg(page.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));
+    let ended = elevation::run(&mut command, &secret.unwrap_or_default())?;
+    let has_succeeded = ended.code == Some(ExitCode::Success.number().into());
+    let mut form = Form::last(if has_succeeded { "That is done" } else { "Not all is well yet" });
+    form.details = ended.out + &ended.err;
+    page.show(form)
+}

@@ -1,0 +1,212 @@
+//! The errands about this machine: its address, its space, its disk, and its going.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use potluck_engine::nightly::Profile;
+use potluck_node::network::route::how_to_forward;
+use potluck_proto::human::ByteSize;
+use tokio::task::JoinSet;
+
+use super::form::{Dialogue, Form, SHEET};
+use crate::cli::machine::host;
+use crate::cli::mount::staged::has_leftovers;
+use crate::cli::terminal::meter::Meter;
+use crate::cli::terminal::screen::Screen;
+use crate::cli::vault::delete::delete_all;
+use crate::human;
+use crate::machine::join::{Admission, Join, JoinOptions};
+use crate::machine::leave::{CheckedLeave, Leave};
+use crate::machine::ways::{self, Way, Wishes};
+use crate::machine::{MachineError, Obstacle, copies};
+use crate::session::Session;
+
+const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
+
+const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
+
+pub(super) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
+    let join = Join::survey(host(page.context), Admission::Known, None, false)?;
+    ensure!(join.about().is_some(), "this computer gives no space");
+    Ok(join)
+}
+
+/// Asks for the home's outside address on this form. Returns whether one was given.
+pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
+    let port = join.about().ok_or(MachineError::NoNode)?.listen.port();
+    let form = form
+        .say(format!("First, {}.", how_to_forward(port)))
+        .field("Then type your home’s outside name or address. Your router’s page shows it", "");
+    let place = page.until(form, |answer| Ok(ways::outside_address(&answer.text, port)?))?;
+    Ok(place.map(|place| join.advertise(&place)).transpose()?.is_some())
+}
+
+pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let is_set = ask_address(page, &own(page)?, Form::new("The way in from other houses", "Save"))?;
+    page.show(match is_set {
+        true => Form::last("The address is saved").say("Write it on your recovery sheet too."),
+        false => Form::last("Nothing was changed"),
+    })
+}
+
+pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let join = own(page)?;
+    let present = join.present_space().unwrap_or(0);
+    let most = join.free(&[])?.saturating_add(present);
+    let label = format!("How much do you give? The disk has room for {}", human::size(most));
+    let form = Form::new("The space that you give", "Next").field(label, human::size(present));
+    let space = page.until(form, |answer| {
+        let space = ByteSize::space(&answer.text)?;
+        ensure!(space.0 > 0, "to give nothing, leave the club");
+        ensure!(space.0 <= most, "the disk has not that much. Move to a larger disk first");
+        Ok(space)
+    })?;
+    let amount = human::size(space.0);
+    let form = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
+    page.show(match join.node.foresee(space.0) {
+        Some(consequences) => form.foresee(&consequences),
+        None => form.warn_if(true, NO_FORECAST),
+    })?;
+    join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+    page.show(Form::last(format!("You give {amount}")))
+}
+
+pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let disks = copies::disks();
+    ensure!(!disks.is_empty(), "this computer shows no other disk. Plug one in, and try again");
+    let join = own(page)?;
+    let space = ByteSize(join.present_space().context("first choose how much space you give")?);
+    let mut form = Form::new("Move to another disk", "Move there")
+        .say("All that this machine keeps for the club moves to that disk, which must stay plugged in from then on.")
+        .say("Nothing is sent over the internet, and no backup stops.");
+    for disk in &disks {
+        let is_in_use =
+            join.about().iter().flat_map(|about| &about.disks).any(|it| it.parent() == Some(disk.path.as_ref()));
+        let note = format!("{} of {} are free.", human::size(disk.free), human::size(disk.total));
+        form = form.option(&disk.name, note + if is_in_use { " It is in use for the club." } else { "" });
+    }
+    page.until(form, |answer| {
+        let disks = vec![disks[answer.option].path.clone().into()];
+        Ok(join.start_node(&JoinOptions { space, disks, moves: true, ..JoinOptions::default() })?)
+    })?;
+    let form = Form::last("The move has begun")
+        .say("It goes on in the background, also after a restart. You can give more space now.")
+        .say("Leave an old disk plugged in for as long as “Move to another disk” calls it in use.");
+    page.show(form)
+}
+
+pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let form = Form::new("Give space on this computer", "Continue")
+        .say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
+        .long_field_if(true, "Paste the invitation");
+    let way = page.until(form, |answer| match Way::of_token(&answer.text)? {
+        way @ Way::Invited(_) => Ok(way),
+        _ => anyhow::bail!("that is the code for another computer, and no invitation"),
+    })?;
+    set_up_again(page, way, Wishes::default()).await
+}
+
+/// Goes one of the ways in, without the question about the folders.
+pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
+    let folders = Profile::nightly(&page.context.folder()?)?.paths("paths")?;
+    let are_known = matches!(way, Way::Invited(_)) && !folders.is_empty() && folders.iter().all(|it| it.exists());
+    let wishes = Wishes { asks: true, folders: are_known.then_some(folders), ..wishes };
+    Box::pin(ways::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
+}
+
+/// Checks a leave, and adds its consequences to a form.
+fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
+    let is_alone = leave.about.as_ref().is_some_and(|about| !about.leaves && matches!(about.members, Some((_, ..=1))));
+    let checked = leave.check(is_alone).map_err(|error| match error {
+        MachineError::CannotLeave(Obstacle::Needed { up, all, .. }) => anyhow::anyhow!(
+            "the other machines cannot take all that this one keeps. {}. Nothing was changed. 'potluck leave' says more",
+            if up < all { "Have all of them switched on first" } else { "Have one more machine invited first" }
+        ),
+        MachineError::CannotLeave(Obstacle::OnlyWayIn) => anyhow::anyhow!(
+            "{}. Another member must choose “Set the address” first. Nothing was changed",
+            Obstacle::OnlyWayIn
+        ),
+        other => other.into(),
+    })?;
+    let mut form = form
+        .say("This computer makes no more backups.")
+        .warn_if(is_alone, "This is the club’s only machine. While it is stopped, no backup can be read.");
+    if checked.empties() {
+        form = form.say("It hands the others’ data over first. That can take days: leave it on, and come back here.");
+    }
+    if let Some(consequences) = &checked.consequences {
+        form = form.foresee(consequences);
+    }
+    Ok((checked, form))
+}
+
+/// Shows how much the node with this id has handed over. It never returns.
+async fn show_emptying(session: Session, node: String, screen: Screen) {
+    let mut shown = None;
+    loop {
+        let all = session.cluster().status().await;
+        if let Some(own) = all.iter().find(|it| it.node.to_string() == node).and_then(|it| it.reply()) {
+            let (meter, total) = shown.get_or_insert_with(|| (Meter::bytes(&screen, "leaving", own.used), own.used));
+            meter.set(total.saturating_sub(own.used));
+        }
+        tokio::time::sleep(EMPTYING_INTERVAL).await;
+    }
+}
+
+async fn carry_out(
+    page: &Dialogue<'_>,
+    leave: &Leave<'_>,
+    checked: CheckedLeave<'_>,
+    deletes: bool,
+) -> anyhow::Result<()> {
+    let context = page.context;
+    let session = if deletes { Some(Box::pin(context.open_as_owner()).await?) } else { None };
+    let delete = async |session| Box::pin(delete_all(context, session, true)).await;
+    // A replaced computer has no key any more, and leaves without a bar.
+    let mut bar = JoinSet::new();
+    if let Some(about) = leave.about.as_ref().filter(|_| checked.empties() && !deletes)
+        && let Ok(session) = page.session().await
+    {
+        bar.spawn(show_emptying(session, about.node.clone(), context.screen.clone()));
+    }
+    Box::pin(checked.run(session, delete, |_| Ok(None), Stdio::null())).await.map(drop)
+}
+
+fn addresses(leave: &Leave<'_>) -> Option<String> {
+    leave.other_members().map(|doors| format!("Write these addresses of the club on your sheet: {}.", doors.join(", ")))
+}
+
+pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let leave = Leave::survey(host(page.context), None)?;
+    let (checked, form) = foresee_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
+    let form = form
+        .option("Keep my backups", "Choose this if you have another computer.")
+        .option("Delete all my backups", "Those of your other computers go too.");
+    let deletes = page.until(form, |answer| Ok(answer.option == 1))?;
+    if deletes {
+        let form = Form::new("Delete all your backups?", "Delete them").long_field_if(true, SHEET);
+        page.until(form, |answer| page.take_words(&answer.text))?;
+    }
+    carry_out(page, &leave, checked, deletes).await?;
+    let form = Form::last("This computer has left the club");
+    page.show(if deletes { form } else { form.say("Your backups stay.").say_all(addresses(&leave)) })
+}
+
+pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let vault = page.context.folder()?;
+    let has_changes = has_leftovers(page.context.screen, &vault).await;
+    ensure!(!has_changes, "changes in a mounted folder have not reached the club yet. Make a backup first");
+    let leave = Leave::survey(host(page.context), None)?;
+    let (checked, form) = foresee_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
+    let form = form
+        .say("Its keys and settings are deleted. Your files and your backups stay, and only your sheet opens those.")
+        .long_field_if(true, SHEET);
+    page.until(form, |answer| page.take_words(&answer.text))?;
+    carry_out(page, &leave, checked, false).await?;
+    std::fs::remove_dir_all(vault.path()).context("this computer has left, but its keys could not be deleted")?;
+    let form = Form::farewell("Potluck no longer starts on this computer")
+        .say_all(addresses(&leave))
+        .say("Close this tab. Then remove the program as you remove any other, or delete its file.");
+    page.show(form)
+}

@@ -1,0 +1,181 @@
+// One task of tests/cases/page/life.sh, done by keyboard: node life.js TASK ADDRESS [WORD...]
+import assert from "node:assert/strict";
+import { browser, inspect, isPlain, open, press, says } from "./browser.js";
+
+const MOST_SCREENS = 4;
+const VIEWS = process.env.POTLUCK_SHOTS ? ["light", "dark-phone"] : ["light-phone"];
+
+const [task, address, ...words] = process.argv.slice(2);
+const page = await open(address);
+
+let screens = 0;
+const button = (name) => page.getByRole("button", { name });
+const tab = (name) => press(page.getByRole("link", { name }));
+
+// Waits for a screen, counts it, and checks its words and its looks.
+async function screen(id, text) {
+  await says(page, id, text);
+  screens += 1;
+  assert(screens <= MOST_SCREENS, `${task} takes ${screens} screens`);
+  await isPlain(page);
+  if (!process.env.LOOKS_ARE_KNOWN) await inspect(page, `life-${task}-${screens}`, ...VIEWS);
+}
+
+// The club's page is the first screen of most tasks.
+async function begin(name) {
+  screens = 0;
+  await tab("Club");
+  await screen("club", "(you)");
+  await press(button(name));
+}
+
+async function form(title, { said, typed, chosen } = {}) {
+  await screen("setup-title", title);
+  if (said) await says(page, "setup-body", said);
+  if (chosen) await press(page.locator("#setup-body input:checked"), "Space");
+  while (chosen && !(await page.locator("#setup-body").getByLabel(chosen).isChecked())) await page.keyboard.press("ArrowDown");
+  if (typed) await page.locator("#setup-body .field > *").fill(typed);
+  await press(page.locator("#setup-go"));
+}
+
+async function ends(title, said) {
+  await form(title, { said });
+  await page.locator("#tabs").waitFor();
+}
+
+async function backUp() {
+  await tab("Overview");
+  await page.locator('#back-up[aria-disabled="false"]').waitFor();
+  const runs = await page.locator("#runs time").count();
+  await press(button("Back up now"));
+  await page.locator("#runs time").nth(runs).waitFor();
+  await page.locator('#back-up[aria-disabled="false"]').waitFor();
+}
+
+async function setAddress(place) {
+  await begin("Set the address");
+  await form("The way in", { typed: place });
+  await ends("The address is saved");
+}
+
+const tasks = {
+  async address([place]) {
+    await screen("answer", "Careful");
+    await begin("Invite a friend");
+    await screen("setup-title", "No friend can reach");
+    await press(button("Cancel"));
+    await setAddress(place);
+  },
+  async invite([name]) {
+    await begin("Invite a friend");
+    await form("Invite a friend", { typed: name });
+    await form(`If ${name} gives`, { said: "will have room" });
+    console.log(await page.inputValue("#invitation"));
+    await ends(`Send this text to ${name}`);
+  },
+  async confirm([key]) {
+    await begin("Confirm the newcomers");
+    await form("Confirm the newcomers", { said: "eve", typed: key });
+    await ends("relies on them");
+    await button("Confirm the newcomers").waitFor({ state: "detached" });
+  },
+  async space(amounts) {
+    for (const amount of amounts) {
+      await begin("Give more or less");
+      await form("The space that you give", { typed: amount });
+      await form("If you give", { said: "will have room" });
+      await ends("You give");
+      await says(page, "club", `Gives ${amount}`);
+    }
+    assert.equal(await button(/^(Invite|Remove|Confirm)/).count(), 0);
+  },
+  async move([disk]) {
+    await begin("Move to another disk");
+    await form("Move to another disk", { chosen: disk });
+    await ends("The move has begun");
+  },
+  async giveAgain([letter, sheet]) {
+    await begin("Give space");
+    await form("Give space on this computer", { typed: letter });
+    await form("How much space", { typed: "1 GB" });
+    await form("Your recovery sheet", { typed: sheet });
+    await says(page, "club", "kate-pc");
+  },
+  async retire() {
+    await backUp();
+    await tasks.leave([]);
+  },
+  async movePictures([disk]) {
+    await backUp();
+    await screen("problems", "Many files have disappeared");
+    await tab("Settings");
+    await press(page.getByLabel(`The disk ${disk}`, { exact: true }), "Space");
+    await press(button(/^Save$/));
+    await screen("settings-said", /^Saved/);
+    await backUp();
+    await press(button("Dismiss: Many files"));
+    await button("Dismiss: Many files").waitFor({ state: "detached" });
+    await page.reload();
+    await screen("answer", "Yes");
+    assert.doesNotMatch(await page.innerText("body"), /files have disappeared/);
+    await says(page, "nights-text", /^[12] nights? with a backup, none missed/);
+  },
+  async freeRoom([folder, sheet]) {
+    await tab("Storage");
+    await says(page, "ages", /Present files10\.\d MB/);
+    for (const name of ["ann-pc ›", "home ›", "ann ›"]) await press(button(name));
+    await screen("map", `${folder}6.29 MB`);
+    await press(button(`Remove ${folder}`));
+    await form("Remove from all backups", { said: /goes out of \d+ backups.*frees about 6/s, typed: sheet });
+    await ends("It is removed", "Its room is free");
+    await screen("ages", /Present files4\.\d+ MB.*Deleted data0 B/s);
+  },
+  async eraseSecret([name]) {
+    await tab("Find files");
+    await page.getByLabel("A part of the name").fill(name);
+    await page.keyboard.press("Enter");
+    await press(page.getByLabel(`Choose ${name}`), "Space");
+    await screen("count", "1 chosen");
+    await press(button("Remove from all backups"));
+    await form("Remove from all backups", { said: "30 days" });
+    await ends("It is removed", "can be brought back until");
+    await backUp();
+    await tab("Storage");
+    await screen("ages", "The last of it goes on");
+  },
+  async leave([sheet]) {
+    await begin("Leave the club");
+    await form("Take this computer out", { said: "will have room", chosen: sheet && "Delete all" });
+    if (sheet) await form("Delete all your backups?", { typed: sheet });
+    await form("has left the club");
+  },
+  async remove([name, key]) {
+    await begin(`Remove ${name}`);
+    await form(`Go on without ${name}`, { said: "will have room", chosen: "End them", typed: key });
+    await ends(`goes on without ${name}`);
+  },
+  async handOver() {
+    await begin("Hand the club over");
+    await ends("Hand the club over", /Set the address.*Take the club over/s);
+  },
+  async takeOver([place, key]) {
+    await setAddress(place);
+    await begin("Take the club over");
+    await form("Take the club over", { typed: key });
+    await ends("You look after the club now");
+    await button("Invite a friend").waitFor();
+  },
+  async uninstall([sheet]) {
+    await tab("Settings");
+    await screen("uninstall", "Remove Potluck");
+    await press(button("Remove Potluck"));
+    await form("Remove Potluck", { typed: sheet });
+    await screen("setup-title", "no longer starts");
+  },
+};
+
+try {
+  await tasks[task](words);
+} finally {
+  await browser.close();
+}

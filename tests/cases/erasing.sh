@@ -1,0 +1,79 @@
+# Erasing a path from all backups.
+# shellcheck shell=bash disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
+
+field() { grep -oP "\"$1\":\\K\"?\\w+" | tr -d '"'; }
+stored() { potluck stats --json | field node_bytes; }
+
+# Three backups of two computers have `f/private`, in two versions.
+has_a_secret() {
+    vault "$@"
+    mkdir f/private
+    echo kept >f/private-not
+    head -c 2M /dev/urandom >f/photo
+    for host in desk desk laptop; do
+        head -c 1M /dev/urandom >f/private/diary
+        potluck backup f --host "$host"
+    done
+}
+
+case_the_path_and_its_bytes_go_and_all_else_stays() {
+    local before times id
+    has_a_secret 3
+    potluck vault lock --words sheet.txt
+    before=$(stored) times=$(potluck snapshots --json | field time_ms)
+    ends 3 potluck rm "$here/f/private"
+    says 'forget --erase'
+    ends 0 potluck forget --erase f/private --dry-run
+    says '3 backups of desk and laptop'
+    ends 4 potluck forget --erase f/private --now
+    potluck dump latest "$here/f/private/diary" | cmp - f/private/diary
+    potluck forget --erase f/private --now --words sheet.txt
+    same "$(potluck snapshots --json | field time_ms)" "$times"
+    [ $(($(stored) * 2)) -lt "$before" ]
+    rm -r f/private
+    for id in $(potluck snapshots --json | field id); do
+        potluck restore "$id" --target "$id"
+        diff -r f "$id$here/f"
+    done
+    potluck check --read-data
+    ends 3 potluck forget --erase f/private
+}
+
+case_without_the_words_it_can_be_undone_and_raises_no_alarm() {
+    has_a_secret 3
+    potluck vault lock --words sheet.txt
+    ends 0 potluck forget --erase f/private
+    says 'brought back until'
+    ends 3 potluck dump latest "$here/f/private/diary"
+    [[ $(potluck status --json || true) != *'"kind":"deleted"'* ]]
+    potluck undelete --since "$(date -d yesterday +%F)"
+    potluck find diary | grep private/diary
+}
+
+case_one_computer_is_chosen_and_other_choices_are_refused() {
+    has_a_secret
+    ends 2 potluck forget --erase f/private latest
+    ends 2 potluck forget --erase f/private --keep-last 1
+    ends 2 potluck forget --erase /
+    potluck forget --erase f/private/diary --host desk
+    ends 0 potluck forget --erase f/private/diary --dry-run
+    says '1 backup of laptop'
+}
+
+case_a_database_goes_with_its_logs_for_good_and_the_last_folder_stays() {
+    local nightly=keys/default/nightly.toml
+    vault
+    printf 'SQLite format 3\0' >f/chat
+    truncate -s 4k f/chat f/travel
+    tee f/chat-{wal,shm} f/travel-journal <<<text
+    ln -s a f/link
+    printf '[backup]\npaths = ["%s"]\n' "$here/f" >"$nightly"
+    potluck run "$nightly"
+    ends 2 potluck forget --erase f
+    ends 1 potluck forget --erase f/link
+    potluck forget --erase f/travel
+    ends 0 potluck forget --erase f/chat
+    says 'no longer back them up'
+    potluck run "$nightly"
+    same "$(potluck ls --snapshot latest "$here/f" | xargs)" 'a link travel-journal'
+}
