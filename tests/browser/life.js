@@ -89,6 +89,11 @@ const tasks = {
     }
     assert.equal(await button(/^(Invite|Remove|Confirm)/).count(), 0);
   },
+  async start() {
+    await screen("problems", "stopped serving");
+    await press(button("Start it"));
+    await ends("serves the club again");
+  },
   async move([disk]) {
     await begin("Move to another disk");
     await form("Move to another disk", { chosen: disk });
@@ -130,7 +135,7 @@ const tasks = {
     await ends("It is removed", "Its room is free");
     await screen("ages", /Present files4\.\d+ MB.*Deleted data0 B/s);
   },
-  async eraseSecret([name]) {
+  async eraseSecret([name, sheet]) {
     await tab("Find files");
     await page.getByLabel("A part of the name").fill(name);
     await page.keyboard.press("Enter");
@@ -142,6 +147,11 @@ const tasks = {
     await backUp();
     await tab("Storage");
     await screen("ages", "The last of it goes on");
+    screens = 1;
+    await press(button("End it now"));
+    await form("End all deleted data", { typed: sheet });
+    await ends("That is done");
+    await says(page, "ages", "None is waiting");
   },
   async leave([sheet]) {
     await begin("Leave the club");

@@ -152,7 +152,11 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
         Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_chosen(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
-        Some(AgentCommand::Verdict) => screen.object(&json!(Box::pin(status::unattended(context, None)).await?))?,
+        Some(AgentCommand::Verdict) => {
+            let mut status = Box::pin(status::unattended(context, None)).await?;
+            status::look_for_own_node(context, &mut status);
+            screen.object(&json!(status))?
+        }
         #[cfg(feature = "embedded")]
         Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
         #[cfg(feature = "embedded")]

@@ -41,10 +41,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         ask(context, context.open(), &mut status).await
     };
     status.now_ms = (context.environment.clock)();
-    #[cfg(feature = "embedded")]
-    if status.may_miss_a_node() {
-        status.own_absence = super::machine::node_doubt(context);
-    }
+    look_for_own_node(context, &mut status);
     let error = asked.as_ref().err().map(failure::text);
     let agent = status.vault.as_ref().and_then(|vault| Report::of(vault, status.now_ms).ok()?);
     if screen.json {
@@ -106,6 +103,14 @@ pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>
     let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
     ask(context, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
     Ok(status)
+}
+
+#[cfg_attr(not(feature = "embedded"), expect(unused_variables, reason = "such a program has no node"))]
+pub(super) fn look_for_own_node(context: &Context<'_>, status: &mut Status) {
+    #[cfg(feature = "embedded")]
+    if status.may_miss_a_node() {
+        status.own_absence = super::machine::node_doubt(context);
+    }
 }
 
 fn table(status: &Status, agent: Option<&Report>) -> Table {

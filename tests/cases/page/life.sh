@@ -37,6 +37,8 @@ founding() {
 }
 
 changing_computers() {
+    switches_off bob
+    does bob start
     does bob space '3 GB' '2 GB'
     plugs_in Larger
     does bob move Larger
@@ -57,7 +59,7 @@ tidying() {
     does ann movePictures Photos
     at ann potluck dump latest "$here/Photos/Pictures/photo00" | cmp - Photos/Pictures/photo00
     does ann freeRoom Films "$sheet"
-    does ann eraseSecret passwords.txt
+    does ann eraseSecret passwords.txt "$sheet"
     ends 0 at ann potluck ls -R --snapshot latest
     says letter
     never_says 'passwords|Films'
@@ -76,6 +78,7 @@ parting() {
     does ann leave
     counts bob 3
     does ann uninstall "$sheet"
+    eventually flock -n home/ann/keys/.agent/lock true
     silent find home/ann -name "*.key" -o -name "*.desktop"
     same "$(at kate potluck dump latest "$here/home/kate/Documents/letter")" 'From cat'
 }

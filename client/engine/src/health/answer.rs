@@ -102,6 +102,7 @@ impl Serialize for Status {
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
             "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
             "club": self.club,
+            "own_node_absence": self.own_absence,
             "new_machines": self.newcomers,
             "deleted_snapshots": self.forgotten,
             "guard": self.guard,

@@ -22,6 +22,8 @@ use crate::page::Key;
 enum Errand {
     Address,
     Space,
+    Start,
+    FreeDeleted,
     Move,
     JoinAgain,
     Leave,
@@ -52,7 +54,9 @@ pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
     let page = Dialogue { context };
     match read_line()? {
         Errand::Address => machine::address(&page),
-        Errand::Space => machine::space(&page),
+        Errand::Space => Box::pin(machine::space(&page)).await,
+        Errand::Start => machine::start(&page),
+        Errand::FreeDeleted => backups::free_deleted(&page),
         Errand::Move => machine::move_to_disk(&page),
         Errand::JoinAgain => Box::pin(machine::join_again(&page)).await,
         Errand::Leave => Box::pin(machine::leave(&page)).await,

@@ -26,10 +26,10 @@ function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capaci
     STATES.get(state) ?? (seen === null ? "off" : `off, last seen ${Date.now() - seen < RECENT_MS ? "in the last two hours" : ago(seen)}`),
     STATES.has(state) && `${size(used)} of ${size(capacity)} used`,
     invites && "can invite",
-    !vetted && "new",
+    state === "lost" ? "the club goes on without it" : !vetted && "new",
   ];
   const dot = make("span", { className: `dot ${state}` });
-  const retire = buttons([[mayRetire && !STATES.has(state), "Retire…", { do: "remove", machines: [id], vaults: [] }, `Retire ${label}`]]);
+  const retire = buttons([[mayRetire && state === "away", "Retire…", { do: "remove", machines: [id], vaults: [] }, `Retire ${label}`]]);
   return make("li", {}, make("div", {}, dot, make("bdi", {}, label), make("small", {}, facts.filter(Boolean).join(" · "))), ...retire);
 }
 
@@ -54,9 +54,9 @@ function memberLine({ name, own, last_backup_ms: ms, nodes, vaults }, { shares }
  * @param {Role} role
  */
 export function showClub(status, role) {
-  const { club } = status;
+  const club = status.club.filter(({ vaults, nodes }) => vaults.length > 0 || nodes.some(({ state }) => state !== "lost"));
   const { governs, hasNode } = role;
-  const newcomers = club.flatMap(({ nodes }) => nodes).filter(({ vetted }) => !vetted);
+  const newcomers = club.flatMap(({ nodes }) => nodes).filter(({ vetted, state }) => !vetted && state !== "lost");
   const members = club.map((member) => memberLine(member, status, role));
   fill("club", ...(members.length > 0 ? members : [make("li", {}, "No machine answers now.")]));
   // The same label can stand for other machines by now.

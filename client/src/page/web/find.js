@@ -42,7 +42,7 @@ const sourcesOf = (entries) => entries.flatMap((entry) => sourceOf(entry) ?? [])
  * @param {boolean} isNew
  */
 export function showFind(key, isNew) {
-  [folder, name.value, deleted.checked] = [key, "", false];
+  [folder, name.value, deleted.checked] = key === "deleted" ? [undefined, "", true] : [key, "", false];
   if (!isNew) part("grid").focus({ preventScroll: true });
   load(isNew);
 }

@@ -1,6 +1,6 @@
 // The engine's sentences also serve the terminal. This finds the parts that mean nothing without one.
 
-const COMMAND = /\b(potluck|systemctl|loginctl|launchctl|sudo) [a-z-]|(^|[\s'"(])--[a-z]/;
+const COMMAND = /\b(potluck|systemctl|loginctl|launchctl|sudo) [a-z-]|(^|[\s'"(])--[a-z]|[a-z] = \S/;
 const ID = /(^|[\s'"(])(?=[a-f]*\d)[0-9a-f]{8,}(?![\w/-]|\.\w)/;
 const SYSTEM_ERROR = /os error|d-?bus|org\.freedesktop|exit status/i;
 

@@ -15,7 +15,7 @@ const ACTIONS = new Map([
   ["recover", backUp],
   ["gaps", () => part("gaps-part").scrollIntoView()],
   ["set-up", show("settings")],
-  ["loss", show("find")],
+  ["loss", show("find/deleted")],
 ]);
 
 /**
@@ -29,7 +29,7 @@ function errandOf({ action, command }, subject, { governs, hasNode }) {
   const id = command.slice(-1);
   switch (action) {
     case "give-space": return { do: hasNode ? "space" : "join-again" };
-    case "join-again": case "leave": return { do: action };
+    case "join-again": case "leave": case "start": return { do: action };
     case "take-over": return hasNode && { do: action };
     case "invite": return governs && { do: action };
     case "retire-machine": return hasNode && { do: "remove", machines: id, vaults: [] };
@@ -84,11 +84,13 @@ const remark = (summary, text) => ({ kind: "", summary, text: text.replace(/\.$/
  * @param {string[]} undelivered
  * @param {Role} role
  */
-export function showProblems({ answer, safety, problems }, undelivered, role) {
+export function showProblems({ answer, safety, problems, own_node_absence: absence }, undelivered, role) {
   const inAnswer = problems.find(({ text }) => answer.text.includes(text));
   if (inAnswer) fill("advice", inAnswer.summary[1], " ", ...remedyButtons(inAnswer, role), details(inAnswer));
+  const start = { action: "start", label: "Start it", line: "", command: [] };
   const rest = [
     ...problems.filter((problem) => problem !== inAnswer),
+    ...(absence ? [{ ...remark(["This computer has stopped serving the club.", "Connect its disk, and start it."], absence), remedy: start }] : []),
     ...(safety.text.endsWith("not affected.") ? [remark(["Another member’s data needs care.", "Yours is not affected."], safety.text)] : []),
     ...undelivered.map((why) => remark(["A notice has not reached you.", "Under Settings, choose how you are told."], `By ${why}`)),
   ];

@@ -85,7 +85,7 @@ function words(/** @type {boolean} */ needsAddress) {
   const [where, address] = field("An address from the sheet", make("input", { placeholder: "nas.example.org, or 203.0.113.7:4701" }));
   return {
     title: "Your recovery sheet",
-    parts: [text("The words stay on this computer."), label, ...(needsAddress ? [where] : [])],
+    parts: [text("They prove that these backups are yours. They are not sent anywhere."), label, ...(needsAddress ? [where] : [])],
     read: () => ({ text: typedWords.value, address: address.value }),
   };
 }
@@ -281,7 +281,8 @@ function show({ turn, asked, warnings, error, ended, progress, is_errand: isErra
   part("setup-anew").hidden = !ended && (!question || question.ask === "way" || (question.ask === "form" && question.is_last));
   fill("setup-anew", !isErrand ? "Back to the first question" : ended ? "Back" : "Cancel");
   if (isErrand && !screen) fill("setup-title", ended ? "That cannot be done now" : "One moment…");
-  fill("setup-warnings", ...warnings.map((warning) => text(...plainly(capital(warning)))));
+  // An errand's forms say in plain words what its commands print.
+  fill("setup-warnings", ...(isErrand && warnings.length > 0 ? [folded(warnings.join("\n"))] : warnings.map((warning) => text(...plainly(capital(warning))))));
   if (error) attempt("setup-said", () => Promise.reject(new Error(error)));
   if (!asked || turn === shown) return;
   // A question that comes again keeps what was typed.
@@ -298,6 +299,8 @@ function show({ turn, asked, warnings, error, ended, progress, is_errand: isErra
   part("setup-said").classList.toggle("error", asked.trouble !== null);
   const trouble = plainly(asked.trouble ? `${capital(asked.trouble)}.` : "");
   fill("setup-said", asked.trouble && !trouble[0] ? "That has not worked." : "", ...trouble);
+  // The agent ends on this answer, so it may never reply.
+  if (screen.go === "") call("guide", { answer: [turn, {}], anew: false }).catch(() => null);
 }
 
 /** Takes the words off the page. */
@@ -310,6 +313,7 @@ export function clearSetup() {
 
 /** Shows how the set-up stands, and says whether it still needs the screen. */
 export async function followSetup() {
+  if (screen?.go === "") return true;
   const stand = await call("guide", { anew: false });
   if (stand && (!stand.ended || stand.error)) return (show(stand), true);
   clearSetup();

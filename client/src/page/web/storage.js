@@ -87,6 +87,7 @@ function showAges() {
     }));
     fill("ages", ...ages.map(({ bytes, label, note }, at) => make("div", {},
       make("span", { className: `swatch colour-${at}` }), label, make("p", { className: "figure" }, size(bytes)), make("small", {}, note))));
+    if (deleted > 0) part("ages").lastElementChild?.append(errandButton("End it now…", { do: "free-deleted" }, "ages-said"));
   }, "Counting…");
 }
 

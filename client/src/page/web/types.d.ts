@@ -62,6 +62,7 @@ export interface Listed { name: string; time_ms: number; bytes: number; folders:
 /** See `cli/setup/errands.rs`. */
 export type Errand =
   | { do: "address" | "space" | "move" | "join-again" | "leave" | "uninstall" | "invite" | "scheme" | "hand-over" | "take-over" }
+  | { do: "start" | "free-deleted" }
   | { do: "confirm"; machines: string[] }
   | { do: "remove"; machines: string[]; vaults: string[] }
   | { do: "erase"; key: string }
@@ -126,6 +127,7 @@ export interface Status {
   gaps: Gap[] | null;
   computer: { backed_up_ms: number | null; restores_only: boolean } | null;
   club: Member[];
+  own_node_absence: string | null;
   safety: { answer: string; text: string; advice: string | null };
   concerns: { kind: string; text: string }[];
   last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;

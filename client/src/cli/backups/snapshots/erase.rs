@@ -118,7 +118,7 @@ impl<'a> Erasing<'a> {
     }
 }
 
-const TRASH: &str = "After that, the machines keep it encrypted in their trash, usually for a week, and for longer while \
+const TRASH: &str = "The machines keep what is freed in their trash, encrypted, usually for a week, and longer while \
                      they are off. Until then, any computer of yours can still fetch it from there.";
 
 const COPIES: &str = "A copy on a disk keeps it for about a month after the copy's next update, and for as long as that \

@@ -18,7 +18,11 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     ensure!(session.may_remove().is_ok(), "this computer may not delete backups without your passphrase");
     let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
     let mut erasing = Erasing::plan(&session, &path, None).await?;
-    ensure!(!erasing.preview.is_empty(), "no backup has that any more");
+    if erasing.preview.is_empty() {
+        // The page has found it among the deleted data.
+        session.close().await;
+        return free_deleted(page);
+    }
     if erasing.preview.hosts.len() > 1 {
         let hosts = Vec::from_iter(erasing.preview.hosts.clone());
         let form = Form::new("From which computer’s backups?", "Next").option("From all of them", "");
@@ -29,7 +33,7 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     }
     let days = session.guard().delay.as_secs().div_ceil(86_400);
     let label = format!(
-        "Deleted data stays for {}, in case of a mistake. To free all of it at once, type the 24 words of your sheet",
+        "Deleted data can still be read for {}, in case of a mistake. To end all of it at once, type the 24 words of your sheet",
         human::count(days, "day")
     );
     let form = Form::new("Remove from all backups", "Remove it")
@@ -71,6 +75,20 @@ pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> 
         // A profile can run programs, and a computer that may be the infected one should not get the words.
         _ => bail!("that needs a terminal. {}", problem.guidance()),
     }
+    run_command(page, words)
+}
+
+pub(super) fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let form = Form::new("End all deleted data now?", "End it")
+        .say("What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.")
+        .warn_if(true, "After this, you cannot count on getting any of that back. Your other backups stay.");
+    page.until(form.long_field_if(true, SHEET), |answer| page.take_words(&answer.text))?;
+    let vault = page.context.folder()?;
+    run_command(page, &["prune", "--now", "--vault", vault.name()].map(String::from))
+}
+
+/// Gives it the vault's words if the errand has them, and shows its outcome.
+fn run_command(page: &Dialogue<'_>, words: &[String]) -> anyhow::Result<()> {
     let secret = page.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);
     command.args(words).arg("--home").arg(page.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));

@@ -52,7 +52,7 @@ impl Form {
         Self { is_last: true, ..Self::new(title, "Close") }
     }
 
-    /// No page follows this one.
+    /// No page follows this one. It has no button, and is answered as soon as it is shown.
     pub(super) fn farewell(title: &str) -> Self {
         Self { is_last: true, ..Self::new(title, "") }
     }
@@ -102,11 +102,12 @@ impl Form {
                 ),
             };
         }
-        self.say_all(
-            (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
-        )
-        .warn_if(consequences.loses_way_in, "No machine can be reached from outside any more.")
-        .warn_if(consequences.loses_inviter, "Nobody can invite any more, until a member takes the club over.")
+        self.say("That is each member’s sure share, which the smaller disks can limit. Unused room is lent on top.")
+            .say_all(
+                (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
+            )
+            .warn_if(consequences.loses_way_in, "No machine can be reached from outside any more.")
+            .warn_if(consequences.loses_inviter, "Nobody can invite any more, until a member takes the club over.")
     }
 }
 

@@ -16,6 +16,7 @@ use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
 use crate::human;
+use crate::machine::agent::OwnAgent;
 use crate::machine::join::{Admission, Join, JoinOptions};
 use crate::machine::leave::{CheckedLeave, Leave};
 use crate::machine::ways::{self, Way, Wishes};
@@ -50,16 +51,33 @@ pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(super) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let join = own(page)?;
+    let space = ByteSize(join.present_space().context("first choose how much space you give")?);
+    join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+    page.show(Form::last("This machine serves the club again"))
+}
+
+/// The bytes that the node with this id holds, if it answers.
+async fn held_by(session: &Session, node: &str) -> Option<u64> {
+    let all = session.cluster().status().await;
+    Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
+}
+
+pub(super) async fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let present = join.present_space().unwrap_or(0);
-    let most = join.free(&[])?.saturating_add(present);
+    let held = match (page.session().await, join.about()) {
+        (Ok(session), Some(about)) => held_by(&session, &about.node).await,
+        _ => None,
+    };
+    let most = join.free(&[])?.saturating_add(held.unwrap_or(0));
     let label = format!("How much do you give? The disk has room for {}", human::size(most));
     let form = Form::new("The space that you give", "Next").field(label, human::size(present));
     let space = page.until(form, |answer| {
-        let space = ByteSize::space(&answer.text)?;
+        let space = ByteSize::space(&answer.text).ok().context("type an amount, such as 500 GB")?;
         ensure!(space.0 > 0, "to give nothing, leave the club");
-        ensure!(space.0 <= most, "the disk has not that much. Move to a larger disk first");
+        ensure!(space.0 <= most.max(present), "that does not fit on the disk. Move to a larger disk first");
         Ok(space)
     })?;
     let amount = human::size(space.0);
@@ -92,7 +110,7 @@ pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })?;
     let form = Form::last("The move has begun")
         .say("It goes on in the background, also after a restart. You can give more space now.")
-        .say("Leave an old disk plugged in for as long as “Move to another disk” calls it in use.");
+        .say("If the old disk can be unplugged, leave it in for as long as “Move to another disk” calls it in use.");
     page.show(form)
 }
 
@@ -120,7 +138,7 @@ fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(Checke
     let is_alone = leave.about.as_ref().is_some_and(|about| !about.leaves && matches!(about.members, Some((_, ..=1))));
     let checked = leave.check(is_alone).map_err(|error| match error {
         MachineError::CannotLeave(Obstacle::Needed { up, all, .. }) => anyhow::anyhow!(
-            "the other machines cannot take all that this one keeps. {}. Nothing was changed. 'potluck leave' says more",
+            "too few machines with room would remain to keep all spare copies apart. {}. Nothing was changed. 'potluck leave' says more",
             if up < all { "Have all of them switched on first" } else { "Have one more machine invited first" }
         ),
         MachineError::CannotLeave(Obstacle::OnlyWayIn) => anyhow::anyhow!(
@@ -145,10 +163,9 @@ fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(Checke
 async fn show_emptying(session: Session, node: String, screen: Screen) {
     let mut shown = None;
     loop {
-        let all = session.cluster().status().await;
-        if let Some(own) = all.iter().find(|it| it.node.to_string() == node).and_then(|it| it.reply()) {
-            let (meter, total) = shown.get_or_insert_with(|| (Meter::bytes(&screen, "leaving", own.used), own.used));
-            meter.set(total.saturating_sub(own.used));
+        if let Some(held) = held_by(&session, &node).await {
+            let (meter, total) = shown.get_or_insert_with(|| (Meter::bytes(&screen, "leaving", held), held));
+            meter.set(total.saturating_sub(held));
         }
         tokio::time::sleep(EMPTYING_INTERVAL).await;
     }
@@ -190,7 +207,11 @@ pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
     }
     carry_out(page, &leave, checked, deletes).await?;
     let form = Form::last("This computer has left the club");
-    page.show(if deletes { form } else { form.say("Your backups stay.").say_all(addresses(&leave)) })
+    page.show(if deletes {
+        form.say("Your backups are deleted. You can now remove Potluck, under Settings.")
+    } else {
+        form.say("Your backups stay.").say_all(addresses(&leave))
+    })
 }
 
 pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
@@ -208,5 +229,10 @@ pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let form = Form::farewell("Potluck no longer starts on this computer")
         .say_all(addresses(&leave))
         .say("Close this tab. Then remove the program as you remove any other, or delete its file.");
-    page.show(form)
+    page.show(form)?;
+    // The agent also serves the other vaults.
+    if page.context.home.vaults()?.is_empty() {
+        OwnAgent::of(&page.context.home)?.stop()?;
+    }
+    Ok(())
 }
