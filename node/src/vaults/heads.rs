@@ -3,6 +3,7 @@
 //! `potluck_proto::replica` decides what a replica may say and when. This file stores replicas, answers calls and runs
 //! the exchange. Peers reveal a rolled-back data folder (`heads/steps.rs`), and the store reveals lost records.
 
+mod digests;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use crate::membership::{Membership, View};
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
+use digests::{Agreed, LastComparison};
 use steps::{Memory, Steps};
 
 /// Time between two attempts to settle unsettled replicas.
@@ -82,6 +84,7 @@ pub struct Heads {
     memory: Mutex<Memory>,
     /// The nodes that were asked since the start.
     met: Mutex<BTreeSet<NodeId>>,
+    compared: Mutex<BTreeMap<NodeId, LastComparison>>,
     /// See [`Heads::take_rollback`].
     is_rolled_back: AtomicBool,
     pub(crate) history: History,
@@ -130,8 +133,8 @@ impl Heads {
         let memory = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
-        let (counts, met, is_rolled_back, history) = Default::default();
-        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, is_rolled_back, history })
+        let (counts, met, compared, is_rolled_back, history) = Default::default();
+        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, compared, is_rolled_back, history })
     }
 
     /// Reads the history from the data folder, before the node answers calls. It may lack the present heads.
@@ -298,6 +301,11 @@ impl Heads {
 
     /// Answers another replica: merges its heads and returns all known ones.
     pub async fn exchange(&self, caller: NodeId, call: &wire::ExchangeHeads) -> Result<wire::HeadsReply, wire::Error> {
+        if !call.digest.is_empty() {
+            return Ok(self.answer_digest(caller, call).await);
+        }
+        // The caller may have restarted, and lost this node's last step.
+        self.compared.lock().remove(&caller);
         let vault = wire::id("vault", &call.vault)?;
         if call.list.len() > LIST_LIMIT {
             return Err(wire::Error::new(Code::BadRequest, "a replica list longer than its limit"));
@@ -403,8 +411,9 @@ impl Heads {
         let view = self.membership.view();
         let vaults: BTreeSet<VaultId> =
             view.table.vaults().map(|cert| cert.vault()).chain(self.slots.lock().keys().copied()).collect();
+        let agreed = if refresh { self.compare_digests(endpoint, &view).await } else { Agreed::new() };
         // Run several at once, because one silent member delays each vault by seconds.
-        let looks = vaults.into_iter().map(|vault| self.look_at(endpoint, vault, refresh)).collect::<Vec<_>>();
+        let looks = vaults.into_iter().map(|vault| self.look_at(endpoint, vault, refresh, &agreed)).collect::<Vec<_>>();
         let mut looks = stream::iter(looks).buffer_unordered(VAULTS_AT_ONCE);
         let mut counts = HeadCounts::default();
         while let Some(replica) = looks.next().await {
@@ -417,7 +426,13 @@ impl Heads {
     }
 
     /// Updates one vault's replica, if this node has one. Returns whether it is settled and whether it may be behind.
-    async fn look_at(&self, endpoint: &Endpoint, vault: VaultId, refresh: bool) -> Option<(bool, bool)> {
+    async fn look_at(
+        &self,
+        endpoint: &Endpoint,
+        vault: VaultId,
+        refresh: bool,
+        agreed: &Agreed,
+    ) -> Option<(bool, bool)> {
         // The ring may have changed during this round.
         let view = &self.membership.view();
         let known = self.slots.lock().contains_key(&vault);
@@ -439,17 +454,18 @@ impl Heads {
         // And so does a former replica that new machines have pushed off the list.
         let stands_by = || has_heads && view.has_elders() && list.members().any(|node| !view.is_vetted(&node));
         if !settled || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
-            self.settle(endpoint, view, vault, &slot).await;
+            self.settle(endpoint, view, vault, &slot, agreed).await;
         }
         let replica = slot.lock().await;
         Some((replica.settled(), replica.behind()))
     }
 
     /// Exchanges heads with every node that the replica must hear, and settles it if enough answer.
-    async fn settle(&self, endpoint: &Endpoint, view: &View, vault: VaultId, slot: &Slot) {
+    async fn settle(&self, endpoint: &Endpoint, view: &View, vault: VaultId, slot: &Slot, agreed: &Agreed) {
         let before = slot.lock().await.clone();
         let mut ask: BTreeSet<NodeId> = before.list().members().collect();
         ask.extend(before.past().iter().flat_map(|list| list.members()));
+        ask.retain(|node| !before.settled() || !agreed.contains(&(*node, vault)));
         let mut answers = BTreeMap::new();
         let mut asked = BTreeSet::from([view.me]);
         // Heads of revoked devices, with the nodes that hold them.
@@ -584,6 +600,7 @@ impl Heads {
                     heads: replica.heads().iter().map(|head| head.bytes().clone()).collect(),
                     list: replica.list().members().map(id_bytes).collect(),
                     steps: Some(self.memory.lock().own().to_wire()),
+                    ..Default::default()
                 });
                 let permits = &permits;
                 async move {

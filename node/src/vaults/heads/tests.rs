@@ -53,6 +53,20 @@ async fn nobody_brings_a_head_that_a_revoked_device_has_signed_since() {
     assert_eq!(heads.exchange(OTHER, &before).await.unwrap().heads, before.heads, "what was written before counts");
 }
 
+#[test]
+fn a_new_head_and_a_new_list_change_a_vaults_mark() {
+    let mut replica = Replica::default();
+    let mark = |replica: &Replica| digests::mark(&VaultId([5; 32]), replica);
+    let mut marks = BTreeSet::from([mark(&replica)]);
+    for counter in 1..3 {
+        replica.write(SignedHead::decode(brought(counter).heads.remove(0)).unwrap()).unwrap();
+        assert!(marks.insert(mark(&replica)));
+    }
+    replica.follow(&ReplicaList::new([OTHER]), None);
+    assert!(marks.insert(mark(&replica)));
+    assert!(marks.contains(&mark(&Replica::decode(&replica.encode()).unwrap())));
+}
+
 /// Damages the newest head record, either after recovery or before it, when an older record takes its place.
 #[tokio::test]
 async fn a_node_whose_disk_has_lost_heads_says_that_it_has_forgotten() {

@@ -1,0 +1,100 @@
+//! Spares settled replicas the exchanges that would change nothing.
+//!
+//! Two nodes compare one digest over all vaults whose heads both replicate. If it differs, the reply has a mark for
+//! each vault, and only those that differ are exchanged. A node that lies here only withholds its heads, as it always
+//! could. Unsettled replicas exchange everything, so the rules of settling know nothing of this.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use potluck_proto::id::{Digest, NodeId, VaultId};
+use potluck_proto::replica::Replica;
+use potluck_proto::transport::Endpoint;
+use potluck_proto::wire::{self, reply, request};
+
+use super::{DEADLINE, EXCHANGES, Heads};
+use crate::membership::View;
+
+/// The vaults of which each peer has the same heads as this node.
+pub(super) type Agreed = BTreeSet<(NodeId, VaultId)>;
+
+/// What lets this node leave the next comparison to a peer.
+pub(super) struct LastComparison {
+    /// This node's steps, as that peer has heard them.
+    told: wire::Steps,
+    /// The digest that the peer has sent since this node's last round, if it was the same as here.
+    shared: Option<Bytes>,
+}
+
+pub(super) fn mark(vault: &VaultId, replica: &Replica) -> u64 {
+    let heads = BTreeSet::from_iter(replica.heads().iter().map(|head| head.id().0));
+    let bytes = Vec::from_iter([vault.0, replica.list().id().0].into_iter().chain(heads).flatten());
+    Digest::of(&bytes).0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
+fn digest(marks: &BTreeMap<VaultId, u64>) -> Bytes {
+    Bytes::copy_from_slice(&Digest::of(&Vec::from_iter(marks.values().flat_map(|mark| mark.to_le_bytes()))).0[..16])
+}
+
+impl Heads {
+    /// The marks of the vaults that have both nodes on their list.
+    async fn marks(&self, both: [NodeId; 2]) -> BTreeMap<VaultId, u64> {
+        let slots = self.slots.lock().clone();
+        let mut marks = BTreeMap::new();
+        for (vault, slot) in slots {
+            let replica = slot.lock().await;
+            if both.iter().all(|node| replica.list().contains(node)) {
+                marks.insert(vault, mark(&vault, &replica));
+            }
+        }
+        marks
+    }
+
+    pub(super) async fn answer_digest(&self, caller: NodeId, call: &wire::ExchangeHeads) -> wire::HeadsReply {
+        let marks = self.marks([self.membership.view().me, caller]).await;
+        let is_same = digest(&marks) == call.digest;
+        self.compared.lock().entry(caller).and_modify(|last| last.shared = is_same.then(|| digest(&marks)));
+        let step = call.steps.as_ref().map_or(0, |steps| self.memory.lock().hear(caller, steps));
+        wire::HeadsReply {
+            is_same,
+            marks: if is_same { Vec::new() } else { marks.into_values().collect() },
+            memory: Some(wire::Memory { step, forgotten: false }),
+            ..Default::default()
+        }
+    }
+
+    pub(super) async fn compare_digests(&self, endpoint: &Endpoint, view: &View) -> Agreed {
+        let calls = Vec::from_iter(view.others_up().map(|node| self.compare_with(endpoint, view, node)));
+        let agreed: Vec<_> = stream::iter(calls).buffer_unordered(EXCHANGES).collect().await;
+        agreed.into_iter().flatten().flatten().collect()
+    }
+
+    /// Nodes up to 0.4 refuse the call, and so agree on nothing.
+    async fn compare_with(&self, endpoint: &Endpoint, view: &View, node: NodeId) -> Option<Agreed> {
+        let marks = self.marks([view.me, node]).await;
+        let peer = view.peer(&node).filter(|_| !marks.is_empty())?;
+        let told = self.memory.lock().own().to_wire();
+        let shared =
+            self.compared.lock().get_mut(&node).and_then(|last| last.shared.take().filter(|_| last.told == told));
+        if shared == Some(digest(&marks)) {
+            return Some(marks.into_keys().map(|vault| (node, vault)).collect());
+        }
+        let steps = Some(told);
+        let call =
+            request::Kind::ExchangeHeads(wire::ExchangeHeads { digest: digest(&marks), steps, ..Default::default() });
+        let Ok((reply::Kind::Heads(reply), _)) = endpoint.call(&peer, call, Vec::new(), DEADLINE).await else {
+            return None;
+        };
+        self.memory.lock().is_told(node, reply.memory.map_or(0, |memory| memory.step));
+        self.compared.lock().insert(node, LastComparison { told, shared: None });
+        let theirs = BTreeSet::from_iter(reply.marks);
+        Some(
+            marks
+                .into_iter()
+                .filter(|(_, mark)| reply.is_same || theirs.contains(mark))
+                .map(|(vault, _)| (node, vault))
+                .collect(),
+        )
+    }
+}
