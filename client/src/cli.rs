@@ -155,6 +155,9 @@ enum Command {
     /// Inspect the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Show graphs of the cluster in the browser. It starts a Prometheus for that
+    #[cfg(feature = "embedded")]
+    Dashboard(cluster::dashboard::DashboardOptions),
     /// Run and manage a storage node
     #[cfg(feature = "embedded")]
     #[command(subcommand)]
@@ -238,6 +241,8 @@ impl Command {
             Self::Serve(command) => command.options(),
             Self::Cluster(command) => command.options(),
             #[cfg(feature = "embedded")]
+            Self::Dashboard(command) => &command.options,
+            #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) | Self::Service(_) => return root.clone(),
             Self::Completions { .. } | Self::Manpages { .. } => return root.clone(),
         };
@@ -256,7 +261,7 @@ impl Command {
                 return None;
             }
             #[cfg(feature = "embedded")]
-            Self::Node(_) | Self::Demo(_) => return None,
+            Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => return None,
             // These ask questions and wait for other programs, so the signal itself must end them.
             #[cfg(feature = "embedded")]
             Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => {
@@ -467,6 +472,8 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Node(command) => potluck_node::cli::run(command).await.map(ExitCode::of_number),
             #[cfg(feature = "embedded")]
             Command::Demo(demo) => demo::run(demo, screen).await,
+            #[cfg(feature = "embedded")]
+            Command::Dashboard(args) => cluster::dashboard::run(&context()?, args).await,
             Command::Completions { shell } => {
                 let mut text = Vec::new();
                 clap_complete::generate(shell, &mut Arguments::command(), "potluck", &mut text);

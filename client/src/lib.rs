@@ -12,6 +12,8 @@
 mod agent;
 #[doc(hidden)]
 pub mod cli;
+#[cfg(feature = "embedded")]
+mod dashboard;
 mod machine;
 #[cfg(unix)]
 pub mod mount;

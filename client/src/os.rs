@@ -36,3 +36,14 @@ pub(crate) async fn interrupted() {
 pub(crate) fn caches() -> Vec<std::path::PathBuf> {
     std::env::home_dir().iter().flat_map(|home| CACHES.map(|name| home.join(name))).collect()
 }
+
+/// The command that installs Prometheus.
+#[cfg(feature = "embedded")]
+pub(crate) fn prometheus_installer() -> &'static str {
+    match std::env::consts::OS {
+        "macos" => "brew install prometheus",
+        "windows" => "scoop install prometheus",
+        _ if std::path::Path::new("/usr/bin/pacman").exists() => "sudo pacman -S prometheus",
+        _ => "sudo apt install prometheus",
+    }
+}

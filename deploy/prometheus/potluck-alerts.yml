@@ -302,6 +302,36 @@ groups:
           description: "Each vault's owner must confirm its state before any of its data is deleted."
           runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckheadsbehind"
 
+      - alert: PotluckMemberLate
+        expr: time() - (max by (cluster, vault, member) (potluck_cluster_vault_backup_time_seconds) > 0) > 3 * 86400
+        for: 1h
+        labels:
+          severity: look
+        annotations:
+          summary: "{{ $labels.member }} has made no backup for three days"
+          description: "Ask that member to switch the computer on, and to look at its page."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmemberlate"
+
+      - alert: PotluckMemberWeak
+        expr: max by (cluster, vault, member) (potluck_cluster_vault_may_fail) == 0
+        for: 1d
+        labels:
+          severity: look
+        annotations:
+          summary: "the data of {{ $labels.member }} bears no further failure"
+          description: "Bring machines back, or let that member store its data with more parity."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckmemberweak"
+
+      - alert: PotluckHeadsUnsettled
+        expr: sum by (cluster) (potluck_heads{state="unsettled"}) > 0
+        for: 30m
+        labels:
+          severity: look
+        annotations:
+          summary: "head replicas have not settled, so backups may have to wait"
+          description: "They must hear enough of the machines that kept the newest commits before them."
+          runbook_url: "{{ $externalLabels.potluck_docs }}RUNBOOK.md#potluckheadsunsettled"
+
       - alert: PotluckKeyInUseTwice
         expr: increase(potluck_identity_conflicts_total[1h]) > 0
         labels:

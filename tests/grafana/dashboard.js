@@ -50,6 +50,10 @@ test("every tile without data says so, in the colour of a cluster that cannot be
 test("a tile is green only while its figure is good", () => {
   const figures = {
     [tiles[0].title]: { 0: "blue", 1: "green", 2: "orange", 3: "red" },
+    "Can everybody back up?": { 0: "green", 1: "orange" },
+    "Whose backups are late?": { 0: "green", 1: "orange" },
+    "Who is away?": { 0: "green", 1: "blue" },
+    "How far is repair?": { 0: "green", 1: "blue" },
     "Cannot be read": { 0: "green", 1: "red" },
     "At risk": { 0: "green", 1: "orange" },
     "Full machines": { 0: "green", 1: "orange" },

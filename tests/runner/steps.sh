@@ -166,16 +166,17 @@ step_page() {
     command -v openssl >/dev/null || missing+=(openssl)
     command -v curl >/dev/null || missing+=(curl)
     command -v crun >/dev/null || missing+=(crun)
+    command -v prometheus >/dev/null || missing+=(prometheus)
     /usr/bin/python3 -c 'import yaml' 2>/dev/null || missing+=(python3-yaml)
     install_packages "${missing[@]}"
     need_node_modules tests/browser
     local tools=tests/browser/node_modules/.bin
     $tools/tsc --project tests/browser
-    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/page/web \
-        tests/browser/{member,ways,life,media,figures,eslint.config}.js
+    $tools/eslint --max-warnings 0 --config tests/browser/eslint.config.js client/src/{page,dashboard}/web \
+        tests/browser/{member,ways,life,graphs,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"
-    CHROMIUM=${POTLUCK_CHROMIUM:-} POTLUCK_CASE_SECONDS=900 tests/cases/run "$PROGRAM" page/{life,nas,ways}
+    CHROMIUM=${POTLUCK_CHROMIUM:-} POTLUCK_CASE_SECONDS=300 tests/cases/run "$PROGRAM" page/{graphs,nas,ways}
 }
 
 step_released() {

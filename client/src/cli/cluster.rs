@@ -1,5 +1,7 @@
 //! `potluck cluster`: its commands, and `status`, which shows the verdict and every node.
 
+#[cfg(feature = "embedded")]
+pub(crate) mod dashboard;
 mod json;
 pub(crate) mod plan;
 pub(crate) mod reports;

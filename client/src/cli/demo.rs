@@ -9,6 +9,7 @@ mod choice;
 mod goods;
 mod nodes;
 mod story;
+mod watching;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -56,7 +57,7 @@ pub(super) struct Demo {
     /// Folder to store. Default: Potluck's source tree, if it is there, and a file of 256 MiB
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Leave the cluster running, and print commands to try by hand
+    /// Leave the cluster running, with a dashboard and commands to try by hand
     #[arg(long)]
     keep: bool,
 }
@@ -79,6 +80,11 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
     });
     let code = code.await;
     if demo.keep && matches!(code, Ok(ExitCode::Success)) {
+        tokio::select! {
+            biased;
+            () = crate::cli::signalled() => {}
+            Err(why) = watching::watch(&mut nodes, screen), if !screen.json => screen.note(format!("{why:#}")),
+        }
         crate::cli::signalled().await;
     }
     nodes.end().await;

@@ -32,7 +32,7 @@ const EVERYDAY: [(&str, &str); 15] = [
 /// All commands by subject, for `--help all`.
 const GROUPS: [(&str, &str); 7] = [
     ("Setting up", "join found recover invite leave agent notify pause resume"),
-    ("Looking", "status gaps open stats cluster"),
+    ("Looking", "status gaps open stats cluster dashboard"),
     ("Backups", "backup snapshots find diff restore copy dump drill tag run schedule"),
     ("Space and health", "forget prune undelete check"),
     ("Present files", "put get cat ls stat cp mv rm mount umount serve"),
@@ -95,7 +95,7 @@ const MEANT: [(&str, &str); 8] = [
     ("uninstall quit", "leave"),
     ("search", "find"),
     ("list backups history versions", "snapshots"),
-    ("page ui gui web dashboard settings config", "open"),
+    ("page ui gui web settings config", "open"),
     ("stop", "pause"),
     ("verify test", "check"),
     ("version", "--version"),

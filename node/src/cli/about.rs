@@ -118,6 +118,7 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait, giving }: AboutAr
     let config = ConfigArgs { data: Some(data.clone()), ..ConfigArgs::default() }.load()?;
     let (over, mut members, mut table) = (Instant::now() + START, None, MemberTable::new(cert.cluster()));
     let (mut asks_router, mut absent) = (false, Vec::new());
+    let mut http = config.http;
     let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     table.merge(&saved.unwrap_or_default());
     let leaves = |table: &MemberTable, runs: bool| {
@@ -128,6 +129,7 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait, giving }: AboutAr
         if let Some((status, present)) = ask(&data).await {
             let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
             absent = present.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
+            http = status.http.parse().ok();
             asks_router = status.reach.is_some_and(|reach| reach.asks_router);
             (members, table) = (Some((status.members_up, status.members)), present);
         }
@@ -147,7 +149,7 @@ pub(super) async fn about(AboutArgs { own: Own { data }, wait, giving }: AboutAr
         governs,
         key_locked: identity::is_key_locked(&data),
         capacity: config.capacity,
-        http: config.http,
+        http,
         listen: config.listen,
         maps_port: config.port_mapping,
         disks: shelves::listed(&data.join(STORE_FOLDER))?,

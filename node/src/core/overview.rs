@@ -35,6 +35,8 @@ pub(crate) struct Gathered {
     /// The planner's scheme, and the room that is left with it.
     pub planned: (Scheme, Room),
     pub shares: Shares,
+    /// The time of each vault's last backup, as its devices have told this node.
+    pub backed_up_ms: BTreeMap<VaultId, u64>,
     /// Where each member last said that its page listens.
     pub pages: BTreeMap<NodeId, SocketAddr>,
     /// The view and the time before the first question.

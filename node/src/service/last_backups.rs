@@ -2,6 +2,7 @@
 //!
 //! Layout: FORMAT.md, "Last backups".
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +43,15 @@ fn note(folder: &Path, vault: &VaultId, call: &wire::LastBackups, now_ms: u64) -
     }
     std::fs::create_dir_all(folder)?;
     durable::replace(&folder.join(vault.to_string()), &serde_json::to_vec(&Told { told_ms: now_ms, ..new })?)
+}
+
+impl Core {
+    /// When each vault's last backup was made, in milliseconds since 1970. This reads files.
+    pub(crate) fn last_backups_ms(&self) -> BTreeMap<VaultId, u64> {
+        let folder = self.identity.folder.join(FOLDER);
+        let made = |vault| Some((vault, read(&folder, &vault)?.made_ms));
+        self.membership.view().table.vaults().map(|cert| cert.vault()).filter_map(made).collect()
+    }
 }
 
 /// Takes the word of a device that `may_tell`, and lists all vaults.

@@ -68,3 +68,14 @@ case_a_replacement_goes_back_to_before_a_loss() {
     browses kate replaces "$(words cat)" "$(outside ann)"
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
 }
+
+case_a_founder_prints_two_papers() {
+    needs setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    house ann
+    has ann Photos/cat.jpg cat
+    browses ann found "$(outside ann)"
+    has_backup ann
+    [ ! -e home/ann/keys/.node/cluster.key ]
+}

@@ -71,7 +71,7 @@ fn every_alert_has_both_kinds_of_test_and_a_section_of_the_runbook() {
 #[test]
 fn the_dashboard_begins_with_the_verdict_and_shows_one_cluster_whatever_its_jobs() {
     let queries = dashboard().unwrap();
-    assert_eq!([&queries[0].title, &queries[1].title], ["Is the stored data safe?", "Machines"]);
+    assert_eq!([&queries[0].title, &queries[1].title], ["Is the stored data safe?", "Can everybody back up?"]);
     for query in queries {
         let count = |word| query.expr.matches(word).count();
         assert!(count("job") == 0 && count("potluck") == count("$cluster"), "{query:?}");

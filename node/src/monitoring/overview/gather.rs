@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use potluck_proto::id::NodeId;
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::planner::Room;
 use potluck_proto::shares::Shares;
 use potluck_proto::verdict::{Answer, ClusterJudgement, Verdict};
@@ -52,6 +52,7 @@ const REPLY_BYTES_A_NODE: usize = 256;
 struct Memory {
     narrowest: BTreeMap<NodeId, u32>,
     pages: BTreeMap<NodeId, SocketAddr>,
+    backed_up_ms: BTreeMap<VaultId, u64>,
 }
 
 impl Core {
@@ -106,7 +107,12 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 continue;
             }
             let (view, at) = (core.membership.view(), Instant::now());
-            let replies = ask_all(&core, &view).await;
+            let read = timeout(PAUSE, core.blocking(|core| core.last_backups_ms()));
+            let (replies, read) = tokio::join!(ask_all(&core, &view), read);
+            // On a slow disk, the times of the last round must do.
+            if let Ok(Ok(backed_up_ms)) = read {
+                memory.backed_up_ms = backed_up_ms;
+            }
             core.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
             sleep_until(at + PAUSE).await;
         }
@@ -135,7 +141,17 @@ impl Memory {
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
         let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
         let shares = Shares::of(&view.table, &view.club().disks(), books).without_departed(&view.table, None);
-        Gathered { overview, by_vault, vaults_without_quorum, planned, shares, pages: self.pages.clone(), view, at }
+        Gathered {
+            overview,
+            by_vault,
+            vaults_without_quorum,
+            planned,
+            shares,
+            pages: self.pages.clone(),
+            backed_up_ms: self.backed_up_ms.clone(),
+            view,
+            at,
+        }
     }
 }
 

@@ -11,6 +11,10 @@ use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, Member, Overview};
 
 use crate::core::Core;
+use crate::core::overview::Gathered;
+
+/// Most vaults that have series about their backups.
+const NAMED_VAULTS: usize = 256;
 
 impl Core {
     /// The body of `/metrics/cluster`. See [`Core::await_overview`].
@@ -20,7 +24,40 @@ impl Core {
         let table = &last.view.table;
         text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
             + &shares(table, &last.shares)
+            + &backups(&last)
     }
+}
+
+/// How each member's backups stand. Vaults that have been ended, or whose members have left, are not among them.
+fn backups(last: &Gathered) -> String {
+    let table = &last.view.table;
+    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
+    let has_machine = |zone: &str| last.overview.members.iter().any(|machine| machine.zone == zone);
+    let has_left = |vault| table.has_departed(vault) && table.owner(vault).is_some_and(|it| !has_machine(&it.zone));
+    let vaults = || {
+        last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(NAMED_VAULTS).map(|(vault, verdict)| {
+            let name = table.owner_name(vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
+            (label("vault", &vault.short()).and("member", &name.replace(char::is_control, " ")), vault, verdict)
+        })
+    };
+    let times = vaults().map(|(named, vault, _)| (named, last.backed_up_ms.get(vault).map_or(0, |ms| ms / 1000)));
+    gauges.add("vault_backup_time_seconds", "When its last backup was made; 0 if none is known.", times);
+    let answers = vaults().map(|(named, _, verdict)| (named.and("answer", verdict.answer.name()), 1));
+    gauges.add("vault_verdict", "Whether a vault's data is safe.", answers);
+    let spares = vaults().filter_map(|(named, _, verdict)| Some((named, verdict.may_fail?)));
+    gauges.add("vault_may_fail", "Machines that a vault's data can still do without.", spares);
+
+    let (_, room) = &last.planned;
+    let is_full = |vault: &VaultId| {
+        let share = last.shares.of_vault(vault).and_then(|it| Some((it.taken_bytes, it.allowed_bytes?)));
+        let own = last.overview.vaults.iter().find(|it| it.vault == *vault);
+        let limit = share.or_else(|| Some((own?.used_bytes, own?.quota_bytes?)));
+        room.bytes == 0 || limit.is_some_and(|(taken, allowed)| taken >= allowed - allowed / 20)
+    };
+    let full = vaults().map(|(named, vault, _)| (named, u64::from(is_full(vault))));
+    gauges.add("vault_full", "1 if it takes 95 % of what it may, or the disks are full.", full);
+    gauges.one("room_bytes", "Files that still fit, with all their parity.", room.bytes);
+    gauges.into_text()
 }
 
 /// Whose each vault is, and the accounts. An account goes by its first vault, since names need not differ.

@@ -102,7 +102,8 @@ function drawVerdict({ answer, text, advice }) {
 function drawBears({ verdict, stripes_by_spare: bySpare, at_risk_bytes: atRisk, unreadable_bytes: unreadable }) {
   const total = bySpare.reduce((one, other) => one + other, 0);
   const unsaid = { yes: "Nothing stored", no: "None" }[verdict.answer] ?? "Not known";
-  const share = (blocks, spare) => blocks > 0 && [
+  // These counts can be minutes older than the verdict, which has proven more by then.
+  const share = (blocks, spare) => blocks > 0 && spare >= verdict.may_fail && [
     bar(blocks, total, spare === 0 ? "careful" : ""),
     el("small", `${count(blocks, "block")} with ${count(spare, "piece")} to spare`),
   ];

@@ -1,0 +1,88 @@
+//! `potluck dashboard`: graphs of this machine's cluster, until Ctrl-C.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use potluck_proto::id::ClusterId;
+use serde_json::json;
+
+use crate::ExitCode;
+use crate::cli::context::Context;
+use crate::cli::failure::Usage;
+use crate::cli::machine::host;
+use crate::cli::options::Options;
+use crate::cli::{os, signalled};
+use crate::dashboard::{Dashboard, Prometheus, Scrape};
+use crate::machine::node::OwnNode;
+
+/// A node may take eight seconds to ask the others.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+pub(crate) struct DashboardOptions {
+    /// Use the Prometheus at this address, instead of starting one
+    #[arg(long, value_name = "URL")]
+    prometheus: Option<String>,
+    /// The data folder of the node to watch through. Default: this machine's node
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    #[command(flatten)]
+    pub(in crate::cli) options: Options,
+}
+
+/// Returns the cluster's label, and the configuration if the node has a page.
+fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
+    let node = OwnNode::find(host(context), data)?;
+    let Some(about) = node.about()? else {
+        let vault =
+            context.folder().ok().context(Usage("no node is set up here: name its folder with --data".into()))?;
+        return Ok((vault.profile()?.cluster.short(), None));
+    };
+    let written = about.http.map(|mut page| {
+        if page.ip().is_unspecified() {
+            page.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
+        Scrape { page, token, interval: INTERVAL }.write(&context.home.path().join(".dashboard"))
+    });
+    Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
+}
+
+async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
+    let screen = context.screen;
+    let (cluster, configuration) = configure(context, args.data)?;
+    let (prometheus, child) = match (args.prometheus, &configuration) {
+        (Some(address), _) => (Prometheus::at(&address), None),
+        (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
+        (None, None) => bail!(Usage("no node here serves metrics: set its 'http', or give --prometheus URL".into())),
+    };
+    let known = prometheus.query(&format!("potluck_cluster_majority{{cluster=\"{cluster}\"}}"), None)?;
+    if child.is_none() && known[0].is_null() {
+        let example = configuration.as_ref().map(|file| format!(": copy the jobs from {}", file.display()));
+        screen.warn(format!("that Prometheus does not scrape this cluster{}", example.unwrap_or_default()));
+    }
+    let source = prometheus.url.clone();
+    let dashboard = Dashboard::serve(prometheus, cluster, None).await?;
+    if screen.json {
+        screen.object(&json!({ "url": dashboard.url, "prometheus": source }))?;
+    } else {
+        screen.line(&dashboard.url)?;
+        screen.note(format!("the graphs are there until Ctrl-C. The alerts are at {source}/alerts"));
+        os::browse(&dashboard.url);
+    }
+    match child {
+        Some(mut child) => bail!("Prometheus has ended with {}", child.wait().await?),
+        None => std::future::pending().await,
+    }
+}
+
+pub(crate) async fn run(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
+    tokio::select! {
+        biased;
+        () = signalled() => Ok(ExitCode::Success),
+        failed = show(context, args) => failed,
+    }
+}

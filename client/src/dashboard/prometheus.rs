@@ -1,0 +1,127 @@
+//! Configures, starts and asks a Prometheus.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use serde_json::{Value, json};
+use tokio::process::{Child, Command};
+use ureq::Agent;
+use ureq::tls::{RootCerts, TlsConfig};
+
+const RULES: &str = include_str!("alerts.yml");
+
+/// The steps of a curve.
+pub(super) const POINTS: u64 = 180;
+
+const QUERY_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Prometheus replays its log before it answers.
+const START_DEADLINE: Duration = Duration::from_secs(120);
+const START_LOOK: Duration = Duration::from_millis(200);
+
+/// The one node that is scraped.
+pub(crate) struct Scrape {
+    pub(crate) page: SocketAddr,
+    /// The file with its token, which it asks for unless it is reached on loopback.
+    pub(crate) token: Option<PathBuf>,
+    pub(crate) interval: Duration,
+}
+
+impl Scrape {
+    /// Writes the configuration and the rules into a folder, and returns the configuration's path.
+    pub(crate) fn write(&self, folder: &Path) -> anyhow::Result<PathBuf> {
+        let job = |name: &str, path: &str| {
+            let mut job =
+                json!({ "job_name": name, "metrics_path": path, "static_configs": [{ "targets": [self.page] }] });
+            if let Some(token) = &self.token {
+                job["authorization"] = json!({ "credentials_file": token.to_string_lossy() });
+            }
+            job
+        };
+        // JSON is YAML too, and quotes any path.
+        let settings = json!({
+            "global": { "scrape_interval": format!("{}s", self.interval.as_secs()), "evaluation_interval": "15s" },
+            "rule_files": ["potluck-alerts.yml"],
+            "scrape_configs": [job("potluck-cluster", "/metrics/cluster"), job("potluck", "/metrics")],
+        });
+        let file = folder.join("prometheus.yml");
+        let write = || {
+            fs::create_dir_all(folder)?;
+            fs::write(folder.join("potluck-alerts.yml"), RULES)?;
+            fs::write(&file, format!("{settings:#}\n"))
+        };
+        write().with_context(|| format!("cannot write {}", file.display()))?;
+        Ok(file)
+    }
+}
+
+pub(crate) struct Prometheus {
+    pub(crate) url: String,
+    agent: Agent,
+}
+
+impl Prometheus {
+    /// The one at this address, with or without `http://`.
+    pub(crate) fn at(address: &str) -> Self {
+        let scheme = if address.contains("://") { "" } else { "http://" };
+        let ciphers = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let tls =
+            TlsConfig::builder().root_certs(RootCerts::PlatformVerifier).unversioned_rustls_crypto_provider(ciphers);
+        let config = Agent::config_builder().tls_config(tls.build()).timeout_global(Some(QUERY_DEADLINE)).proxy(None);
+        Self {
+            url: format!("{scheme}{}", address.trim_end_matches('/')),
+            agent: config.max_redirects(0).build().into(),
+        }
+    }
+
+    /// Starts the one in the PATH on loopback, with its data beside its `configuration`. It ends with the child.
+    pub(crate) async fn start(configuration: &Path) -> anyhow::Result<(Self, Child)> {
+        let folder = configuration.with_file_name("");
+        let log = folder.join("log");
+        let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let mut command = Command::new("prometheus");
+        command.current_dir(&folder).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+        // By default, it would let every web site read its answers.
+        command.args(["--storage.tsdb.retention.time=31d", "--web.cors.origin=none"]);
+        command.arg(format!("--web.listen-address={address}")).stdin(Stdio::null()).stdout(Stdio::null());
+        let mut child = match command.stderr(File::create(&log)?).kill_on_drop(true).spawn() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                bail!("the graphs need Prometheus. Install it with '{}'", crate::os::prometheus_installer())
+            }
+            started => started.context("cannot start Prometheus")?,
+        };
+        let prometheus = Self::at(&address.to_string());
+        let began = Instant::now();
+        while prometheus.query("up", None).is_err() {
+            let is_starting = child.try_wait()?.is_none() && began.elapsed() < START_DEADLINE;
+            ensure!(is_starting, "Prometheus has not started. Does another dashboard run? {} says why", log.display());
+            tokio::time::sleep(START_LOOK).await;
+        }
+        Ok((prometheus, child))
+    }
+
+    /// The series of a query, now or over a range of seconds since 1970. This blocks.
+    pub(crate) fn query(&self, query: &str, range: Option<Range<u64>>) -> anyhow::Result<Value> {
+        let path = if range.is_some() { "query_range" } else { "query" };
+        let times =
+            range.map(|Range { start, end }| [("start", start), ("end", end), ("step", (end - start) / POINTS)]);
+        let times = times.into_iter().flatten().map(|(name, seconds)| (name, seconds.to_string()));
+        let ask = || {
+            let mut answer = self
+                .agent
+                .post(format!("{}/api/v1/{path}", self.url))
+                .send_form(times.chain([("query", query.into())]))?;
+            // ureq reads at most 10 MB.
+            let mut answer: Value = serde_json::from_slice(&answer.body_mut().read_to_vec()?)?;
+            answer.pointer_mut("/data/result").map(Value::take).filter(Value::is_array).context("it has sent no series")
+        };
+        ask().context("Prometheus gives no answer")
+    }
+}

@@ -1,0 +1,24 @@
+// One look at the dashboard, for tests/cases/page/graphs.sh: node graphs.js ADDRESS CLUSTER-STATUS [TITLE PATTERN]...
+import assert from "node:assert/strict";
+import { browser, inspect, open, says } from "./browser.js";
+
+const [address, status, ...expected] = process.argv.slice(2);
+const page = await open(address);
+const panel = (name) => page.locator("section", { has: page.getByRole("heading", { name, exact: true }) });
+const shows = async (title, text) => says(page, await panel(title).getAttribute("id"), text);
+
+try {
+  await shows("Is the stored data safe?", JSON.parse(status).safety.text);
+  while (expected.length > 0) await shows(expected.shift(), new RegExp(expected.shift()));
+  await says(page, "panels", /^(?!.*no data)/s);
+  await inspect(page, "dashboard", "dark-phone", "light");
+  await panel("Space").locator("svg").hover({ position: { x: 5, y: 5 } });
+  await shows("Space", "offered: –");
+  await page.mouse.move(0, 0);
+  const start = await panel("Space").locator("time").first().innerText();
+  await page.locator("#period").selectOption("The last week");
+  await panel("Space").getByText(start.split(",")[1]).waitFor({ state: "detached" });
+  assert.match(await panel("Space").innerText(), /offered: 2[05] GB/);
+} finally {
+  await browser.close();
+}
