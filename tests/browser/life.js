@@ -1,4 +1,4 @@
-// One task of tests/cases/page/life.sh, done by keyboard: node life.js TASK ADDRESS [WORD...]
+// One task of tests/cases/long/page.sh, done by keyboard: node life.js TASK ADDRESS [WORD...]
 import assert from "node:assert/strict";
 import { browser, inspect, isPlain, open, press, says } from "./browser.js";
 
