@@ -512,8 +512,7 @@ impl Heads {
                 return;
             }
             if before.settled() {
-                // A refresh only fetches heads. No answer can unsettle the replica.
-                return;
+                break;
             }
             // If settling needs an answer from every node, ask all that are up.
             let judge = |unheard| before.settling(view.me, &answers, |node| view.gone(node), unheard);
@@ -521,6 +520,10 @@ impl Heads {
             if missing(judge(usize::MAX)) && !missing(judge(0)) {
                 ask.extend(view.others_up());
             }
+        }
+        if before.settled() {
+            // A refresh only fetches heads. No answer can unsettle the replica.
+            return;
         }
         let unheard = view.others_up().filter(|node| !answers.contains_key(node)).count();
         // A leaving node waits until its successors are settled, so they have its history by then.

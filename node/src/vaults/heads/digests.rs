@@ -19,7 +19,7 @@ use crate::membership::View;
 /// The vaults of which each peer has the same heads as this node.
 pub(super) type Agreed = BTreeSet<(NodeId, VaultId)>;
 
-/// What lets this node leave the next comparison to a peer.
+/// What lets this node leave the next comparison to a peer. That peer's next head then arrives with its round.
 pub(super) struct LastComparison {
     /// This node's steps, as that peer has heard them.
     told: wire::Steps,
