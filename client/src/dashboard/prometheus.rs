@@ -11,11 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use ureq::Agent;
 use ureq::tls::{RootCerts, TlsConfig};
 
+use crate::os::Group;
+
 const RULES: &str = include_str!("alerts.yml");
+const _: () = assert!(RULES.len() > 1000, "this checkout lacks symbolic links: set git's core.symlinks");
 
 /// The steps of a curve.
 pub(super) const POINTS: u64 = 180;
@@ -53,7 +56,7 @@ impl Scrape {
         });
         let file = folder.join("prometheus.yml");
         let write = || {
-            fs::create_dir_all(folder)?;
+            potluck_proto::os::make_private_folder(folder)?;
             fs::write(folder.join("potluck-alerts.yml"), RULES)?;
             fs::write(&file, format!("{settings:#}\n"))
         };
@@ -81,30 +84,32 @@ impl Prometheus {
         }
     }
 
-    /// Starts the one in the PATH on loopback, with its data beside its `configuration`. It ends with the child.
-    pub(crate) async fn start(configuration: &Path) -> anyhow::Result<(Self, Child)> {
+    /// Starts the one in the PATH on loopback, with its data beside its `configuration`. It ends with the group.
+    pub(crate) async fn start(configuration: &Path) -> anyhow::Result<(Self, Group)> {
         let folder = configuration.with_file_name("");
         let log = folder.join("log");
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let mut command = Command::new("prometheus");
-        command.current_dir(&folder).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-        // By default, it would let every web site read its answers.
-        command.args(["--storage.tsdb.retention.time=31d", "--web.cors.origin=none"]);
-        command.arg(format!("--web.listen-address={address}")).stdin(Stdio::null()).stdout(Stdio::null());
-        let mut child = match command.stderr(File::create(&log)?).kill_on_drop(true).spawn() {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                bail!("the graphs need Prometheus. Install it with '{}'", crate::os::prometheus_installer())
-            }
-            started => started.context("cannot start Prometheus")?,
-        };
+        let tried = tokio::time::timeout(START_DEADLINE, Command::new("prometheus").arg("--version").output()).await?;
+        if tried.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            bail!("the graphs need Prometheus. Install it with '{}'", crate::os::prometheus_installer());
+        }
+        let said = File::create(&log)?;
+        let started = Group::start("prometheus".as_ref(), |command| {
+            command.current_dir(&folder).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+            // By default, it would let every web site read its answers.
+            command.args(["--storage.tsdb.retention.time=31d", "--web.cors.origin=none"]);
+            command.arg(format!("--web.listen-address={address}")).stdin(Stdio::null()).stdout(Stdio::null());
+            command.stderr(said.try_clone().map_or(Stdio::inherit(), Stdio::from)).kill_on_drop(true);
+        });
+        let mut group = started.context("cannot start Prometheus")?;
         let prometheus = Self::at(&address.to_string());
         let began = Instant::now();
         while prometheus.query("up", None).is_err() {
-            let is_starting = child.try_wait()?.is_none() && began.elapsed() < START_DEADLINE;
+            let is_starting = group.leader.try_wait()?.is_none() && began.elapsed() < START_DEADLINE;
             ensure!(is_starting, "Prometheus has not started. Does another dashboard run? {} says why", log.display());
             tokio::time::sleep(START_LOOK).await;
         }
-        Ok((prometheus, child))
+        Ok((prometheus, group))
     }
 
     /// The series of a query, now or over a range of seconds since 1970. This blocks.

@@ -40,7 +40,6 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
     potluck dashboard --prometheus "$source" >second &
     eventually grep http second
     [[ $(curl -sf "$(<second)panels/900") == *attic* ]]
-    kill "$dashboard"
-    wait "$dashboard"
+    kill -9 "$dashboard"
     eventually ends 7 curl -s "$source"
 }

@@ -1,6 +1,6 @@
 //! `potluck dashboard`: graphs of this machine's cluster, until Ctrl-C.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(St
     };
     let written = about.http.map(|mut page| {
         if page.ip().is_unspecified() {
-            page.set_ip(Ipv4Addr::LOCALHOST.into());
+            page.set_ip(if page.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
         }
         let token = (!page.ip().is_loopback()).then_some(std::path::absolute(node.data().join("http.token"))?);
         Scrape { page, token, interval: INTERVAL }.write(&context.home.path().join(".dashboard"))
@@ -74,7 +74,7 @@ async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<E
         os::browse(&dashboard.url);
     }
     match child {
-        Some(mut child) => bail!("Prometheus has ended with {}", child.wait().await?),
+        Some(mut child) => bail!("Prometheus has ended with {}", child.leader.wait().await?),
         None => std::future::pending().await,
     }
 }
