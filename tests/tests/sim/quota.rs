@@ -201,10 +201,10 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
         }
         let before = session.cluster().used(vault).await.unwrap();
         sim.grow(4, 4).await.unwrap();
-        session.cluster().refresh().await.unwrap();
         while sim.store(3).owned(&vault) < before / 4 {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        session.cluster().refresh().await.unwrap();
         let used = session.cluster().used(vault).await.unwrap();
         assert!(used.abs_diff(before) < before / 10, "seed {}: {before} bytes have become {used}", seed());
     });
