@@ -47,6 +47,9 @@ const SCRUB_FILE: &str = "scrub";
 /// Time between two checks for a segment worth compacting.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A look for work goes through all segments. So a large store with enough room looks less often.
+const COMPACT_REST_A_SEGMENT: Duration = Duration::from_millis(2);
+
 /// Most finished segments indexed in one step.
 const INDEXED_AT_ONCE: usize = 4;
 
@@ -160,8 +163,12 @@ async fn note_cursor(core: &Arc<Core>, at: Cursor) {
 /// Reclaims the space of dead records and keeps the index up to date, until `stop` is set.
 pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Compact, core.uptime());
+    let mut rests_until = Instant::now();
     while rest(&mut stop, COMPACT_INTERVAL).await {
         let began = Instant::now();
+        if began < rests_until && core.store.need() == Need::None {
+            continue;
+        }
         loop {
             let shared = core.clone();
             match core.executor.run(move || shared.store.compact_step()).await {
@@ -192,8 +199,13 @@ pub async fn compact(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
         }
         let shared = core.clone();
-        if let Err(error) = core.executor.run(move || shared.store.index_segments(INDEXED_AT_ONCE)).await {
-            tracing::error!(%error, "the index cannot be kept up to date");
+        match core.executor.run(move || shared.store.index_segments(INDEXED_AT_ONCE)).await {
+            Ok(0) => {
+                let segments = core.store.with_table(|table| table.segments().len());
+                rests_until = began + COMPACT_REST_A_SEGMENT * segments as u32;
+            }
+            Ok(_) => {}
+            Err(error) => tracing::error!(%error, "the index cannot be kept up to date"),
         }
         core.metrics.loop_ran(Loop::Compact, began.elapsed(), core.uptime());
     }

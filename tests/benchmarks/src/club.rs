@@ -41,6 +41,9 @@ const WATCHED: Duration = Duration::from_secs(90);
 /// An idle node makes a pass once in this time for each shard: see node/src/repair/README.md.
 const REST_A_SHARD: f64 = 0.002;
 
+/// After a start, a node compares each segment with its checkpoint. This allows for that: seven minutes at full size.
+const START_A_SHARD: Duration = Duration::from_micros(140);
+
 /// A filled club.
 struct Filled {
     cluster: Processes,
@@ -126,6 +129,13 @@ fn until_calm(cluster: &mut Processes, node: usize) -> Result<()> {
     }
 }
 
+/// The share of a core that the first node uses from now on.
+fn watch(cluster: &mut Processes) -> Result<f64> {
+    let before = cluster.used(0)?.cpu;
+    std::thread::sleep(WATCHED);
+    Ok((cluster.used(0)?.cpu - before).div_duration_f64(WATCHED))
+}
+
 /// What a node with 8 TB needs.
 pub(super) fn large_node(effort: Effort) -> Result<Vec<Figure>> {
     let Filled { mut cluster, ids, shards } = fill(5, Scheme::new(2, 2)?, stripes(effort, FIVE_BYTES))?;
@@ -148,16 +158,18 @@ pub(super) fn large_node(effort: Effort) -> Result<Vec<Figure>> {
     figures.push(bounded("the same for each day and eleven peers", compared / 4.0 * 11.0, "MB", 20.0));
 
     until_calm(&mut cluster, 0)?;
+    let starting = watch(&mut cluster)?;
+    std::thread::sleep(START_A_SHARD.mul_f64(shards[0] as f64).saturating_sub(began.elapsed()));
+    let idle = watch(&mut cluster)?;
     let before = cluster.used(0)?.cpu;
-    std::thread::sleep(WATCHED);
-    let idle = cluster.used(0)?.cpu - before;
     cluster.kill(4)?;
     cluster.until("the node is away", PATIENCE, |it| Ok(it.status(0)?["members_up"] == 4))?;
     until_calm(&mut cluster, 0)?;
-    let pass = cluster.used(0)?.cpu - before - idle;
-    let share = idle.as_secs_f64() / WATCHED.as_secs_f64() + pass.as_secs_f64() / (shards[0] as f64 * REST_A_SHARD);
+    let pass = cluster.used(0)?.cpu - before;
+    let percent = |share: f64| 100.0 * (share + pass.as_secs_f64() / (shards[0] as f64 * REST_A_SHARD));
     figures.push(plain("a pass after a peer has gone: processor time", pass.as_secs_f64(), "s"));
-    figures.push(bounded("idle, with its passes: processor", 100.0 * share, "% of a core", 1.0));
+    figures.push(plain("idle, with its passes, just after a start: processor", percent(starting), "% of a core"));
+    figures.push(bounded("idle, with its passes: processor", percent(idle), "% of a core", 0.5));
 
     cluster.node(["lost", &ids[4]], Some(cluster.data(0)), &Settings::default())?.ok()?;
     let repaired = |cluster: &Processes| metric(cluster, 0, "potluck_repaired_shards_total");
