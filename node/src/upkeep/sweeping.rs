@@ -28,8 +28,11 @@ use crate::vaults::sweeps::claims::{Answer, is_ahead};
 /// Delay after a start before checking for missed sweeps.
 const START: Duration = Duration::from_secs(10);
 
-/// Time between two checks for unannounced sweeps.
-const INTERVAL: Duration = Duration::from_secs(3600);
+/// Time between two checks for unannounced sweeps. A check asks all replicas of each vault, so it is rarer with more
+/// than twelve vaults.
+const INTERVAL_A_VAULT: Duration = Duration::from_secs(300);
+const SHORTEST_INTERVAL: Duration = Duration::from_secs(3600);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 /// Time until the next check if work is left.
 const RETRY: Duration = Duration::from_secs(60);
@@ -67,6 +70,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let told = core.sweeps.take_told();
         let everything = began >= next;
         let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
+        let interval = (INTERVAL_A_VAULT * vaults.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
         let (mut left, mut is_unknown) = (false, false);
         for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
             let found = look(&core, &view, vault).await;
@@ -88,10 +92,10 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             () if left || undone(&core) => RETRY,
             // A node that starts before its peers would count pruned stripes as at risk until its next check.
             () if is_unknown => backoff,
-            () => INTERVAL,
+            () => interval,
         };
         if everything {
-            backoff = if is_unknown { INTERVAL.min(2 * backoff) } else { RETRY };
+            backoff = if is_unknown { interval.min(2 * backoff) } else { RETRY };
         }
         if everything || left || undone(&core) {
             next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
