@@ -156,6 +156,7 @@ impl Core {
             margin: Some(margin),
             roll_call: Some(roll_call),
             count: Some(count),
+            stalls: self.heads.stalls(),
             vaults: Vec::new(),
             books: None,
             governs: self.identity.cluster_key.is_some(),

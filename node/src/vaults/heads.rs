@@ -4,6 +4,7 @@
 //! the exchange. Peers reveal a rolled-back data folder (`heads/steps.rs`), and the store reveals lost records.
 
 mod digests;
+mod stalls;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 use digests::{Agreed, LastComparison};
+use stalls::Stalls;
 use steps::{Memory, Steps};
 
 /// Time between two attempts to settle unsettled replicas.
@@ -85,6 +87,7 @@ pub struct Heads {
     /// The nodes that were asked since the start.
     met: Mutex<BTreeSet<NodeId>>,
     compared: Mutex<BTreeMap<NodeId, LastComparison>>,
+    stalls: Mutex<Stalls>,
     /// See [`Heads::take_rollback`].
     is_rolled_back: AtomicBool,
     pub(crate) history: History,
@@ -133,8 +136,21 @@ impl Heads {
         let memory = Mutex::new(remember(&store, me, leap)?);
         let slots = slots.into_iter().map(|(vault, replica)| (vault, Arc::new(tokio::sync::Mutex::new(replica))));
         let slots = Mutex::new(slots.collect());
-        let (counts, met, compared, is_rolled_back, history) = Default::default();
-        Ok(Self { store, executor, membership, clock, slots, counts, memory, met, compared, is_rolled_back, history })
+        let (counts, met, compared, stalls, is_rolled_back, history) = Default::default();
+        Ok(Self {
+            store,
+            executor,
+            membership,
+            clock,
+            slots,
+            counts,
+            memory,
+            met,
+            compared,
+            stalls,
+            is_rolled_back,
+            history,
+        })
     }
 
     /// Reads the history from the data folder, before the node answers calls. It may lack the present heads.
@@ -165,6 +181,11 @@ impl Heads {
     #[must_use]
     pub fn counts(&self) -> HeadCounts {
         *self.counts.lock()
+    }
+
+    /// The replicas that wait for absent machines.
+    pub(crate) fn stalls(&self) -> Vec<wire::Stall> {
+        self.stalls.lock().to_wire()
     }
 
     /// A vault's slot. Only the cluster's vaults get one, so strangers cannot fill memory.
@@ -237,6 +258,7 @@ impl Heads {
         check_list(&replica, &call.list)?;
         if call.is_new && !call.list.is_empty() {
             replica.begin();
+            self.stalls.lock().end(&vault);
         }
         let mut reply = Self::describe(&replica, false);
         if call.former {
@@ -453,7 +475,8 @@ impl Heads {
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
         // And so does a former replica that new machines have pushed off the list.
         let stands_by = || has_heads && view.has_elders() && list.members().any(|node| !view.is_vetted(&node));
-        if !settled || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
+        let may_settle = !settled && (refresh || !self.stalls.lock().is_pausing(view, &vault));
+        if may_settle || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
             self.settle(endpoint, view, vault, &slot, agreed).await;
         }
         let replica = slot.lock().await;
@@ -461,7 +484,7 @@ impl Heads {
     }
 
     /// Exchanges heads with every node that the replica must hear, and settles it if enough answer.
-    async fn settle(&self, endpoint: &Endpoint, view: &View, vault: VaultId, slot: &Slot, agreed: &Agreed) {
+    async fn settle(&self, endpoint: &Endpoint, view: &Arc<View>, vault: VaultId, slot: &Slot, agreed: &Agreed) {
         let before = slot.lock().await.clone();
         let mut ask: BTreeSet<NodeId> = before.list().members().collect();
         ask.extend(before.past().iter().flat_map(|list| list.members()));
@@ -548,9 +571,10 @@ impl Heads {
             }
             Settling::Missing { list, heard } => {
                 tracing::debug!(%vault, heard, of = list.len(), "not settled yet");
-                return;
+                return self.stalls.lock().note(view, vault, &list, heard);
             }
         };
+        self.stalls.lock().end(&vault);
         let mut changed = replica.clone();
         if changed.settle(before.list(), behind)
             && changed != *replica

@@ -9,6 +9,7 @@ mod ending;
 mod excess;
 mod family;
 mod homes;
+mod idle;
 mod objects;
 mod pause;
 mod promises;
