@@ -129,6 +129,10 @@ enum Command {
     Check(upkeep::check::Check),
     /// Restore some random files as a test, and say how long it took
     Drill(backups::drill::Drill),
+    /// Give a stored file or folder to another member, without uploading it again
+    Give(backups::gifts::Give),
+    /// Fetch what another member has given you
+    Receive(backups::gifts::Receive),
     /// Store files or folders in the vault
     Put(files::put::Put),
     /// Fetch files or folders from the vault
@@ -211,6 +215,8 @@ impl Command {
             Self::Notify(command) => &command.options,
             Self::Agent(command) => &command.options(),
             Self::Drill(command) => &command.options,
+            Self::Give(command) => &command.options,
+            Self::Receive(command) => &command.options,
             Self::Vault(command) => command.options(),
             Self::Device(command) => command.options(),
             Self::Backup(command) => &command.options,
@@ -324,7 +330,7 @@ impl Command {
             Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Leave(_) => true,
             Self::Backup(_) | Self::Restore(_) | Self::Run(_) | Self::Copy(_) | Self::Dump(_) | Self::Drill(_) => true,
             Self::Put(_) | Self::Get(_) | Self::Cat(_) | Self::Umount(_) | Self::Vault(Move(_) | Recode(_)) => true,
-            Self::Check(_) | Self::Prune(_) | Self::Forget(_) | Self::Undelete(_) => true,
+            Self::Check(_) | Self::Prune(_) | Self::Forget(_) | Self::Undelete(_) | Self::Receive(_) => true,
             Self::Agent(command) => command.is_long_job(),
             Self::Mount(command) => !command.mounts(),
             _ => false,
@@ -428,6 +434,8 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Leave(args) => setup::leave(&context()?, args).await,
             #[cfg(feature = "embedded")]
             Command::Service(step) => step.run().map(|()| ExitCode::Success),
+            Command::Give(args) => Box::pin(backups::gifts::give(&context()?, args)).await,
+            Command::Receive(args) => Box::pin(backups::gifts::receive(&context()?, args)).await,
             Command::Drill(args) => backups::drill::drill(&context()?, args).await,
             Command::Manpages { folder } => {
                 help::write_pages(Arguments::command(), &folder).map(|()| ExitCode::Success)

@@ -57,11 +57,13 @@ impl Service for NodeService {
 
     fn answer_bytes(&self, request: &request::Kind) -> usize {
         match request {
-            request::Kind::GetShard(call) if call.length > 0 => {
+            request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) if call.length > 0 => {
                 let asked = usize::try_from(call.length).unwrap_or(usize::MAX);
                 asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
             }
-            request::Kind::GetShard(call) => self.0.upgrade().map_or(0, |core| whole_shard(&core, call)),
+            request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
+                self.0.upgrade().map_or(0, |core| whole_shard(&core, call))
+            }
             _ => 0,
         }
     }
@@ -118,6 +120,8 @@ async fn answer(
         Kind::Spread(call) => reply::Kind::Spread(spread::answer(core, caller, call, payload).await?),
         Kind::GetShard(call) => return shards::get(core, caller, call).await,
         Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(core, caller, call).await?),
+        Kind::GetGivenShard(call) => return shards::get_given(core, caller, call).await,
+        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::have_given(core, caller, call).await?),
         Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(core, caller, call).await?),
         Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(core, caller, call).await?),
         Kind::Alert(call) => reply::Kind::Alert(shards::alert(core, caller, call).await?),

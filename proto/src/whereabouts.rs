@@ -54,6 +54,9 @@ pub struct Habits {
     pub takes_help: bool,
     /// It keeps to the delay in a vault's charter.
     pub delays: bool,
+    /// It serves the recipients of gifts.
+    #[doc(hidden)]
+    pub serves_gifts: bool,
     /// Its vote on the club's scheme.
     #[doc(hidden)]
     pub vote: Option<SchemeVote>,
@@ -119,6 +122,7 @@ impl Whereabouts {
         let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
         let flags =
             flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3 | u8::from(habits.delays) << 4;
+        let flags = flags | u8::from(habits.serves_gifts) << 5;
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
         // A later field needs all before it. An uptime above 100 is none.
@@ -164,6 +168,7 @@ impl SignedWhereabouts {
                 helps: flags & 4 != 0,
                 takes_help: flags & 8 != 0,
                 delays: flags & 16 != 0,
+                serves_gifts: flags & 32 != 0,
                 vote: SchemeVote::decode(&mut decoder),
             },
             number,

@@ -153,6 +153,23 @@ const tasks = {
     await ends("That is done");
     await says(page, "ages", "None is waiting");
   },
+  async give([name, friend]) {
+    await tab("Find files");
+    await page.getByLabel("A part of the name").fill(name);
+    await page.keyboard.press("Enter");
+    await press(page.getByLabel(`Choose ${name}`), "Space");
+    await press(button("Give to a friend"));
+    await form("Give to a friend", { said: "cannot be taken back", chosen: friend });
+    console.log(await page.inputValue("#invitation"));
+    await ends("Send this to your friend", `${friend} can receive`);
+  },
+  async receive([letter]) {
+    await tab("Find files");
+    await press(button("Receive a gift"));
+    await form("Receive a gift", { typed: letter });
+    await form("A gift from");
+    await ends("It is here", "Gifts");
+  },
   async leave([sheet]) {
     await begin("Leave the club");
     await form("Take this computer out", { said: "will have room", chosen: sheet && "Delete all" });

@@ -51,8 +51,16 @@ pub async fn founded(
 /// # Errors
 /// The invite or the creation fails.
 pub async fn create(cluster: &mut SimCluster, scheme: Scheme) -> anyhow::Result<Session> {
+    create_numbered(cluster, scheme, 0).await
+}
+
+/// The same for one of several vaults. Its number seeds its keys.
+///
+/// # Errors
+/// The invite or the creation fails.
+pub async fn create_numbered(cluster: &mut SimCluster, scheme: Scheme, number: u64) -> anyhow::Result<Session> {
     let token = cluster.invite(true).await?;
-    let Device { environment, folder, .. } = cluster.device(1_000)?;
+    let Device { environment, folder, .. } = cluster.device(1_000 + number)?;
     Ok(Session::create(&environment, folder, &token, Protection::Bare, Some(scheme)).await?.0)
 }
 

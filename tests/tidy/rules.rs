@@ -39,9 +39,10 @@ const NODE_ACTORS: [&str; 14] = [
 const TANGLED: [&str; 3] = ["client/engine/src/session", "client/engine/src/vault", "proto/src/transport"];
 
 /// The methods of a session or a writer that only a task may call, since it has their guards.
-const GUARDED_CALLS: [&str; 13] = [
+const GUARDED_CALLS: [&str; 14] = [
     "forget",
     "prune",
+    "prune_naming_gifts",
     "plan_prune",
     "let_go",
     "accept_loss",

@@ -29,6 +29,7 @@ mod sweeping;
 mod uplink;
 mod verify;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -116,6 +117,11 @@ impl Cluster {
     #[must_use]
     pub fn members(&self) -> &Members {
         self.calls.members()
+    }
+
+    /// From now on, it asks for shards as the recipient of a gift, who may read those of other vaults.
+    pub(crate) fn read_gifts(&self) {
+        self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
 
     /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.

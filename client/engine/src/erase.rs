@@ -7,15 +7,17 @@ mod rewriting;
 use std::collections::BTreeSet;
 use std::io;
 
+use potluck_proto::id::StripeId;
 use serde::Serialize;
 
 use self::rewriting::Target;
 use crate::archive::databases::COMPANIONS;
 use crate::nightly::{AgentFile, Journal};
-use crate::session::{Erasures, ListedSnapshot, Progress, Session, State};
+use crate::session::gifts::GiftRecord;
+use crate::session::{Erasures, ListedSnapshot, Progress, Session, State, Writer};
 use crate::tasks::NEWEST_STATE;
 use crate::tasks::prune::{Prune, PruneOptions};
-use crate::tasks::{Observer, TaskError, waiting};
+use crate::tasks::{Notice, Observer, TaskError, waiting};
 use crate::vault::snapshot::Snapshot;
 
 /// What to erase.
@@ -39,6 +41,10 @@ pub struct ErasePreview {
     /// The files beside it that go too, by what their names add to its name.
     pub companions: &'static [&'static str],
     pub in_present_files: bool,
+    /// The open gifts of that path, or of one above or below it.
+    pub gifts: Vec<String>,
+    /// The other open gifts. Each ends too if it keeps stripes that may hold the path.
+    pub other_gifts: Vec<String>,
     /// The size of its largest version.
     pub bytes: u64,
 }
@@ -55,7 +61,7 @@ pub struct Erased {
 impl ErasePreview {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.snapshots.is_empty() && !self.in_present_files
+        self.snapshots.is_empty() && !self.in_present_files && self.gifts.is_empty()
     }
 
     /// The times of the first and of the last snapshot.
@@ -115,6 +121,10 @@ impl Erasure {
             preview.bytes = preview.bytes.max(bytes);
             preview.in_present_files = true;
         }
+        for gift in GiftRecord::open(session, state).await? {
+            let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
+            list.push(gift.label());
+        }
         Ok(preview)
     }
 
@@ -146,6 +156,25 @@ impl Erasure {
         })
     }
 
+    /// Ends the gifts of the path, and those that would keep a stripe alive which may hold some of its bytes.
+    async fn end_gifts(&self, writer: &mut Writer, tainted: &[StripeId]) -> Result<Vec<GiftRecord>, TaskError> {
+        let session = writer.session().clone();
+        let gifts = GiftRecord::open(&session, writer.base()).await?;
+        if gifts.is_empty() {
+            return Ok(gifts);
+        }
+        let mut clean = writer.alive(&Progress::default()).await?;
+        tainted.iter().for_each(|stripe| _ = clean.remove(stripe));
+        let mut ended = Vec::new();
+        for gift in gifts {
+            if gift.touches(self.target.file()) || !gift.stripes(&session).await.is_ok_and(|it| it.is_subset(&clean)) {
+                ended.push(gift);
+            }
+        }
+        writer.drop_gifts(&ended).await?;
+        Ok(ended)
+    }
+
     /// Replaces all snapshots in one commit.
     async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
@@ -167,12 +196,14 @@ impl Erasure {
         }
         // After the commit, nothing could tell any more which stripes held the path.
         let stripes = writer.stripes_with_dropped_data().await?;
+        let ended = self.end_gifts(&mut writer, &stripes).await?;
         Erasures::change(vault, |erasures| {
             erasures.stripes.extend(stripes.iter().map(ToString::to_string));
             let replaced = preview.snapshots.iter().map(|old| Snapshot::identity(&old.snapshot));
             erasures.add_replaced(replaced, session.now_ms());
         })?;
         writer.commit().await?;
+        ended.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
         if journal.chores.shrunk.is_empty() { Ok(()) } else { Ok(journal.write(vault).map_err(io::Error::other)?) }
     }
 }

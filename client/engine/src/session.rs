@@ -11,6 +11,8 @@ mod clock;
 mod copies;
 mod environment;
 pub mod error;
+#[doc(hidden)]
+pub mod gifts;
 pub(crate) mod history;
 mod keyring;
 mod local;

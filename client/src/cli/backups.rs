@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod drill;
 pub(crate) mod dump;
 pub(crate) mod find;
+pub(crate) mod gifts;
 pub(crate) mod restore;
 pub(crate) mod selection;
 pub(crate) mod snapshots;

@@ -10,6 +10,7 @@ use super::advice;
 use crate::ExitCode;
 use crate::archive::PatternError;
 use crate::machine::MachineError;
+use crate::session::gifts::GiftError;
 use crate::session::{SessionError, UpdateError};
 use crate::tasks::TaskError;
 use crate::vault::VaultError;
@@ -75,6 +76,9 @@ impl Failure {
             if let Some(code) =
                 cause.downcast_ref().map(UpdateError::exit).or(cause.downcast_ref().map(CopyError::exit))
             {
+                return Self { code, silent: false };
+            }
+            if let Some(code) = cause.downcast_ref().map(GiftError::exit) {
                 return Self { code, silent: false };
             }
             if let Some(code) = crate::os::exit_of_mount(cause) {

@@ -30,10 +30,11 @@ const EVERYDAY: [(&str, &str); 15] = [
 ];
 
 /// All commands by subject, for `--help all`.
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 8] = [
     ("Setting up", "join found recover invite leave agent notify pause resume"),
     ("Looking", "status gaps open stats cluster dashboard"),
     ("Backups", "backup snapshots find diff restore copy dump drill tag run schedule"),
+    ("Between members", "give receive"),
     ("Space and health", "forget prune undelete check"),
     ("Present files", "put get cat ls stat cp mv rm mount umount serve"),
     ("Keys and devices", "vault device"),

@@ -179,6 +179,7 @@ fn tell(core: &Core) {
     let mut habits = Habits::default();
     habits.uptime_percent = core.attendance.percent();
     (habits.helps, habits.takes_help, habits.delays) = (core.config.helper_budget > 0, true, true);
+    habits.serves_gifts = true;
     if core.membership.tell_with(said, habits) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

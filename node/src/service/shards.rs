@@ -178,6 +178,45 @@ pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard)
     if reader.is_some() {
         core.serves_client();
     }
+    read(core, reader, call).await
+}
+
+/// A member's node may read all ciphertext, so that member's devices gain nothing by reading a gift from its holders.
+fn check_recipient(core: &Core, caller: &Caller) -> Result<(), wire::Error> {
+    let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    match vault.is_some_and(|vault| core.membership.view().table.serving_zone(&vault).is_some()) {
+        true => Ok(()),
+        false => Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts")),
+    }
+}
+
+/// What a prune has left out is there only for its owner to bring back.
+fn is_pruned(core: &Core, stripe: &StripeId) -> bool {
+    core.sweeps.has_condemned(stripe) || core.sweeps.is_waiting(stripe, &core.store.held(stripe))
+}
+
+pub(super) async fn get_given(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+    check_recipient(core, caller)?;
+    if is_pruned(core, &wire::id("stripe", &call.stripe)?) {
+        return Err(refuse(StoreError::NotFound));
+    }
+    core.serves_client();
+    read(core, None, call).await
+}
+
+pub(super) async fn have_given(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::HaveShards,
+) -> Result<wire::HaveShardsReply, wire::Error> {
+    check_recipient(core, caller)?;
+    let mut reply = holdings(core, None, wire::HaveShards { hold: None, ..call }).await?;
+    reply.holdings.iter_mut().filter(|it| it.condemned || it.waiting).for_each(|it| *it = wire::Holding::default());
+    Ok(reply)
+}
+
+/// Reads a shard of the `reader`'s vault, or of any.
+async fn read(core: &Arc<Core>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
     let (reply, payload) = work(core, move |core| {
         let held = core.store.held(&stripe);
@@ -226,7 +265,14 @@ pub(super) async fn have(
     call: wire::HaveShards,
 ) -> Result<wire::HaveShardsReply, wire::Error> {
     let rights = if call.hold.is_some() { Rights::WRITE } else { Rights::READ };
-    let asks = device_of(caller, rights)?.map(|cert| cert.vault());
+    holdings(core, device_of(caller, rights)?.map(|cert| cert.vault()), call).await
+}
+
+async fn holdings(
+    core: &Arc<Core>,
+    asks: Option<VaultId>,
+    call: wire::HaveShards,
+) -> Result<wire::HaveShardsReply, wire::Error> {
     if call.stripes.len() > wire::HAVE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
     }

@@ -97,6 +97,9 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     let alert = wire::Alert { stripe: id.clone(), moved: Vec::new() };
 
     let stranger = device_of_vault(&key(4));
+    // Its member has no node.
+    assert_eq!(shards::get_given(core, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
+    assert_eq!(shards::have_given(core, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
     assert_eq!(shards::get(core, &stranger, get.clone()).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(shards::check(core, &stranger, check.clone()).await.unwrap_err().code(), Code::NotFound);
     assert_eq!(shards::prove(core, &stranger, prove(0)).await.unwrap_err().code(), Code::NotFound);

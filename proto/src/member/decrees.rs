@@ -113,6 +113,15 @@ impl MemberTable {
         self.owner(vault).is_some_and(|owner| had_machine(owner) && !has_machine(&owner.zone))
     }
 
+    /// The zone of a vault's member, unless that member has no machine or the vault has been ended. A machine that is
+    /// lost counts, since it may come back at any time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn serving_zone(&self, vault: &VaultId) -> Option<&str> {
+        let zone = self.owner(vault).filter(|_| !self.ends(vault))?.zone.as_str();
+        self.electors().filter_map(|node| self.record(&node)).any(|record| record.cert.zone() == zone).then_some(zone)
+    }
+
     /// Whether a share limits this vault. A quota takes its place.
     #[must_use]
     pub fn has_share(&self, vault: &VaultId) -> bool {

@@ -1,7 +1,7 @@
 //! Whether enough of a vault's head replicas answer to acknowledge a commit.
 //!
 //! A majority is not always enough: seven replicas need five. The member table and the nodes that answer tell that,
-//! whatever their version. From 0.5 on, a replica also reports that it waits for former replicas, and so does not count.
+//! whatever their version. From 0.5 on, a replica that waits for former replicas says so, and does not count.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

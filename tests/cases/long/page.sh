@@ -93,3 +93,17 @@ case_twelve_tasks_without_a_terminal() {
     tidying
     parting
 }
+
+case_a_gift_from_page_to_page() {
+    needs setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    house ann
+    forwards ann
+    has ann Documents/Holiday/diary "$(seq 1000)"
+    POTLUCK_DHT_BOOTSTRAP=$(outside ann) browses ann found "$(outside ann)" >papers
+    has_backup ann
+    arrives bob
+    does bob receive "$(does ann give Holiday bob)"
+    diff -r home/ann/Documents/Holiday home/bob/Gifts/Holiday
+}

@@ -1,4 +1,4 @@
-//! A vault's input from the cluster and the user: entries, commits, rosters, key files, sheets, words and paths.
+//! A vault's input from the cluster and the user: entries, commits, rosters, gifts, key files, sheets and paths.
 
 use std::sync::LazyLock;
 
@@ -12,6 +12,7 @@ use potluck::vault::pointer::StripeRef;
 use potluck::vault::roster::{Bearer, Roster};
 use potluck::vault::sheet::RecoverySheet;
 use potluck_engine::computers::{Note, Wish};
+use potluck_engine::session::gifts::{GiftCode, GiftList};
 use potluck_engine::vault::setup::Setup;
 use potluck_proto::id::StripeId;
 
@@ -25,6 +26,11 @@ pub fn run(data: &[u8]) {
     let container = StripeRef::Sealed(StripeId([7; 32]));
     if let Ok(entry) = Entry::decode(data, container) {
         let _ = entry.check();
+    }
+    if let Ok(gift) = GiftList::decode(data) {
+        let parts = gift.keys().flat_map(|key| key.strip_suffix(b"/").unwrap_or(key).split(|byte| *byte == b'/'));
+        parts.for_each(|part| assert!(!matches!(part, b"" | b"." | b"..")));
+        assert!(GiftList::decode(&gift.encode()).is_ok_and(|again| again == gift));
     }
     let _ = Gaps::decode(data).map(|gaps| gaps.text(|_| true));
     let _ = Note::of(&Entry::inline(Kind::File, data.to_vec()));
@@ -44,6 +50,7 @@ pub fn run(data: &[u8]) {
     let _ = path::dir(data);
     if let Ok(text) = std::str::from_utf8(data) {
         let _ = text.parse::<RecoverySheet>();
+        let _ = text.parse::<GiftCode>();
         let _ = VaultSecret::from_words(text);
         let mut setup = Setup::default();
         setup.profile = Some(text.into());

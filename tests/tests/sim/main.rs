@@ -9,7 +9,6 @@ mod ending;
 mod excess;
 mod family;
 mod homes;
-mod idle;
 mod objects;
 mod pause;
 mod promises;

@@ -1,5 +1,6 @@
 //! Pruning on the simulated network: space is freed and no needed data is lost, despite writers and absent nodes.
 
+mod gifts;
 mod mending;
 
 use std::collections::BTreeMap;

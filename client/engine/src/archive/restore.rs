@@ -29,6 +29,7 @@ use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
 use super::unlisted::Unlisted;
+use crate::session::gifts::Gift;
 use crate::session::{Home, Reader, Session, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -78,6 +79,24 @@ impl Restore<'_> {
         Rounds::new(Restore { reader, ..self }, key.clone(), target, true)
             .all(&[(key, entry)], &|_, _| Wanted::Yes)
             .await
+    }
+}
+
+/// How long a gift waits for absent nodes.
+const GIFT_WAIT: Duration = Duration::from_secs(120);
+
+impl Gift {
+    /// Restores its file or folder into the folder `target`, and keeps all that is there.
+    pub async fn receive(
+        &self,
+        session: &Session,
+        home: &Home,
+        target: &Path,
+        reporter: &dyn Reporter,
+    ) -> Result<RestoreStats, RestoreError> {
+        session.outlast_silence(GIFT_WAIT);
+        let options = RestoreOptions { keep: true, wait: GIFT_WAIT, ..RestoreOptions::default() };
+        Restore { session, reader: &self.reader, home, options, reporter }.get(Bytes::new(), Entry::dir(), target).await
     }
 }
 

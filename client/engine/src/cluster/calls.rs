@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -132,6 +133,8 @@ pub(super) struct Calls {
     stragglers: Arc<Semaphore>,
     /// Notified when a call ends.
     ended: Notify,
+    /// See [`super::Cluster::read_gifts`].
+    pub(super) reads_gifts: AtomicBool,
 }
 
 impl Calls {
@@ -147,6 +150,7 @@ impl Calls {
             reports: Arc::new(Semaphore::new(REPORTS)),
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),
+            reads_gifts: AtomicBool::new(false),
         }
     }
 
@@ -308,6 +312,11 @@ impl Calls {
             *reaching = reaching.filter(|since| since.elapsed() < UNREACHED.end).or(Some(begun));
         }
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
+        let request = match (self.reads_gifts.load(Ordering::Relaxed), request) {
+            (true, request::Kind::GetShard(call)) => request::Kind::GetGivenShard(call),
+            (true, request::Kind::HaveShards(call)) => request::Kind::HaveGivenShards(call),
+            (_, request) => request,
+        };
         let answer = self.endpoint.call(&peer, request, payload, until - begun).await;
         *lane.reaching.lock() = None;
         tracing::trace!(node = %node.short(), took = ?begun.elapsed(), answered = answer.is_ok(), "a call has ended");

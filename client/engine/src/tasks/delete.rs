@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::observer::NEWEST_STATE;
 use super::prune::{COMMITS, PruneOptions};
 use super::{Notice, Observer, TaskError, waiting};
+use crate::session::gifts::GiftRecord;
 use crate::session::{Session, SessionError, State};
 
 /// What a deletion takes away.
@@ -66,8 +67,10 @@ impl Deletion {
             }
         }
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
+        let gifts = GiftRecord::open(session, writer.base()).await?;
         writer.remove_all()?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
+        gifts.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
         // Commits that may come back are unwanted too.
         Ok(PruneOptions { accept_loss: vec![COMMITS.into()], now: true, ..PruneOptions::default() })
     }

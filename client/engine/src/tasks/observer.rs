@@ -67,6 +67,10 @@ pub enum Notice<'a> {
     Committing,
     /// A prune has met lost data. These sentences say what it has mended, and what stays damaged.
     Mended(&'a str),
+    /// This gift has ended before its time.
+    GiftEnded(&'a str),
+    /// A prune has kept the data of this gift, which ends at `until_ms`.
+    GiftHolds { gift: &'a str, until_ms: u64 },
     /// A prune has published its sweep, and waits for the nodes to follow it.
     Swept,
     /// The archive's format cannot hold this path.

@@ -180,10 +180,14 @@ impl AcceptedPrune {
         if must_hold {
             writer.hold_all().await?;
         }
-        let pruned = match writer.prune(&plan, progress).await {
+        let (pruned, gifts) = match writer.prune_naming_gifts(&plan, progress).await {
             Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
+        for (gift, _) in &gifts.readable {
+            observer.notice(Notice::GiftHolds { gift: &gift.label(), until_ms: gift.code.until_ms() });
+        }
+        gifts.unreadable.iter().for_each(|(gift, _)| observer.notice(Notice::GiftEnded(&gift.label())));
         if now {
             session.free(pruned.sweep).await?;
         }

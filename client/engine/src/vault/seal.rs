@@ -143,6 +143,41 @@ fn key_and_nonce(keys: &EpochKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, 
     (key, nonce)
 }
 
+/// What opens one data chunk, and no other, without the vault's keys.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct ChunkKey {
+    pub(crate) key: Zeroizing<[u8; KEY_LEN]>,
+    pub(crate) nonce: [u8; NONCE_LEN],
+    /// Bytes of plaintext.
+    pub(crate) size: u32,
+}
+
+impl ChunkKey {
+    /// For the chunk whose pointer has `hash`.
+    pub(crate) fn of(keys: &VaultKeys, hash: &Digest, size: u64) -> Result<Self, OpenError> {
+        let (key, nonce) = key_and_nonce(&keys.of_epoch(epoch_of(hash)).ok_or(OpenError::Tag)?, hash);
+        Ok(Self { key, nonce, size: size.try_into().map_err(|_| OpenError::Id)? })
+    }
+}
+
+/// Decrypts stored bytes into the message's body and its form byte.
+fn decrypt(key: &[u8; KEY_LEN], nonce: [u8; NONCE_LEN], stored: &[u8]) -> Result<(Bytes, u8), OpenError> {
+    if stored.len() > PLAIN_LIMIT + OVERHEAD {
+        return Err(OpenError::Tag);
+    }
+    let message = if stored.len() < POOLED_FROM {
+        cipher::decrypt(key, nonce, &[], stored).map_err(|_| OpenError::Tag)?.into()
+    } else {
+        let mut message = POOL.take(stored.len() - TAG_LEN);
+        Cipher::new(key)
+            .and_then(|cipher| cipher.decrypt_into(nonce, &[], stored, &mut message))
+            .map_err(|_| OpenError::Tag)?;
+        message.freeze()
+    };
+    let form = *message.last().ok_or(OpenError::Hash)?;
+    Ok((message.slice(..message.len() - 1), form))
+}
+
 /// Hashes the message: `body`, then the form byte.
 fn hash_of(keys: &VaultKeys, body: &[u8], form: u8) -> Digest {
     Digest(*blake3::Hasher::new_keyed(&keys.stored_hash).update(body).update(&[form]).finalize().as_bytes())
@@ -271,24 +306,21 @@ impl Opener {
         Ok(plain)
     }
 
+    /// The plaintext of another vault's chunk. Its keyed hashes cannot be checked, so the cipher's tag decides.
+    pub(crate) fn open_given(&mut self, key: &ChunkKey, stored: &[u8]) -> Result<Bytes, OpenError> {
+        let plain = match decrypt(&key.key, key.nonce, stored)? {
+            (body, FORM_CHUNK | FORM_OBJECT) => body,
+            (body, FORM_ZSTD) => self.decompress(&body)?,
+            (_, other) => return Err(OpenError::Form(other)),
+        };
+        if plain.len() == key.size as usize { Ok(plain) } else { Err(OpenError::Id) }
+    }
+
     /// Returns the plaintext, and its id if verification computed it.
     fn open_any(&mut self, hash: &Digest, stored: &[u8]) -> Result<(Bytes, Option<ChunkId>), OpenError> {
-        if stored.len() > PLAIN_LIMIT + OVERHEAD {
-            return Err(OpenError::Tag);
-        }
         let epoch = epoch_of(hash);
         let (key, nonce) = key_and_nonce(&self.keys.of_epoch(epoch).ok_or(OpenError::Tag)?, hash);
-        let message = if stored.len() < POOLED_FROM {
-            cipher::decrypt(&key, nonce, &[], stored).map_err(|_| OpenError::Tag)?.into()
-        } else {
-            let mut message = POOL.take(stored.len() - TAG_LEN);
-            Cipher::new(&key)
-                .and_then(|cipher| cipher.decrypt_into(nonce, &[], stored, &mut message))
-                .map_err(|_| OpenError::Tag)?;
-            message.freeze()
-        };
-        let form = *message.last().ok_or(OpenError::Hash)?;
-        let body = message.slice(..message.len() - 1);
+        let (body, form) = decrypt(&key, nonce, stored)?;
         if form == FORM_CHUNK {
             let id = chunk_id(&self.keys, &body);
             return match marked(hash_of(&self.keys, id.as_bytes(), form), epoch) == *hash {

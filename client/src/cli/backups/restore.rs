@@ -215,7 +215,7 @@ async fn top_of(reader: &Reader, paths: &[Bytes]) -> Result<Option<(Bytes, Entry
 }
 
 /// A key as a gap would name it.
-fn path_of(key: &[u8]) -> String {
+pub(super) fn path_of(key: &[u8]) -> String {
     format!("/{}", String::from_utf8_lossy(key).trim_end_matches('/'))
 }
 

@@ -7,6 +7,7 @@
 mod backups;
 mod club;
 mod form;
+mod gifts;
 mod machine;
 
 use serde::Deserialize;
@@ -42,6 +43,11 @@ enum Errand {
     Erase {
         key: Key,
     },
+    Give {
+        source: String,
+        key: Key,
+    },
+    Receive,
     /// The remedy of the problem that the engine lists with this subject.
     Remedy {
         action: String,
@@ -68,6 +74,8 @@ pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
         Errand::HandOver => club::hand_over(&page),
         Errand::TakeOver => club::take_over(&page),
         Errand::Erase { key } => Box::pin(backups::erase(&page, &key.0)).await,
+        Errand::Give { source, key } => Box::pin(gifts::give(&page, &source, &key.0)).await,
+        Errand::Receive => Box::pin(gifts::receive(&page)).await,
         Errand::Remedy { action, subject } => Box::pin(backups::remedy(&page, &action, &subject)).await,
     }
 }

@@ -46,6 +46,12 @@ impl Observer for Screen {
                 "snapshot {} was made by a device that was let in, not by one of the owner's",
                 short(&picked.id)
             )),
+            Notice::GiftEnded(gift) => self.warn(format!("{gift} has ended. Give it again if it is still wanted")),
+            Notice::GiftHolds { gift, until_ms } => self.note(format!(
+                "{gift} keeps data as it was stored until {}, and 'potluck status' counts that too. To free it \
+                 sooner, run 'potluck give PATH --to NAME --end', and prune again",
+                human::date(until_ms)
+            )),
             Notice::Mended(text) => self.note(text),
             Notice::NoMatch(why) => self.warn(failure::text(&why.into())),
             Notice::UnknownTag(tag) => {

@@ -42,7 +42,10 @@ export function actions(entries, sources, said) {
     button(entries.length > 1 || first?.kind === "folder" ? "Download as zip" : "Download", async () => {
       make("a", { href: await call("ticket", { items, download: true }), download: "" }).click();
     }),
-    ...(first && entries.length === 1 ? [errandButton("Remove from all backups…", { do: "erase", key: first.key }, said)] : []),
+    ...(first && entries.length === 1 ? [
+      errandButton("Give to a friend…", { do: "give", source: first.source, key: first.key }, said),
+      errandButton("Remove from all backups…", { do: "erase", key: first.key }, said),
+    ] : []),
   ];
 }
 
@@ -93,3 +96,5 @@ export async function watchPutting(isNew) {
     fill("put-text", "Potluck does not answer. The finished files stay: open it again, and put the rest back.");
   }
 }
+
+part("find-tools").append(errandButton("Receive a gift…", { do: "receive" }, "find-said"));

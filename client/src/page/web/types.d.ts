@@ -66,6 +66,7 @@ export type Errand =
   | { do: "confirm"; machines: string[] }
   | { do: "remove"; machines: string[]; vaults: string[] }
   | { do: "erase"; key: string }
+  | { do: "give"; source: string; key: string } | { do: "receive" }
   | { do: "remedy"; action: string; subject: string };
 
 export interface Form {

@@ -33,11 +33,11 @@ pub(in crate::transport) async fn over(
 /// The limit for the reply. Only `GetShard` returns a payload, and no more than the requested blocks.
 pub(super) fn reply_limit(request: &request::Kind) -> FrameLimit {
     let payload = match request {
-        request::Kind::GetShard(get) if get.length > 0 => {
+        request::Kind::GetShard(get) | request::Kind::GetGivenShard(get) if get.length > 0 => {
             let blocks = get.length.saturating_add(2 * BLOCK_LEN as u64);
             usize::try_from(blocks).map_or(wire::PAYLOAD_LIMIT, |blocks| blocks.min(wire::PAYLOAD_LIMIT))
         }
-        request::Kind::GetShard(_) => wire::PAYLOAD_LIMIT,
+        request::Kind::GetShard(_) | request::Kind::GetGivenShard(_) => wire::PAYLOAD_LIMIT,
         _ => 0,
     };
     FrameLimit { message: wire::MESSAGE_LIMIT, payload }

@@ -21,10 +21,13 @@ use crate::os::simulated;
 use crate::os::{FileIdentity, FileMetadata, NameBytes, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use crate::vault::entry::{Entry, INLINE_LIMIT, Kind, TARGET_LIMIT};
 
 /// Files up to this many bytes are always fetched whole. Larger ones reuse what is here of them.
 pub(super) const SMALL: u64 = 16 << 20;
+
+/// How finely FAT, older file systems, exFAT and NTFS keep a time.
+const TIME_STEPS_NS: [u64; 4] = [2_000_000_000, 1_000_000_000, 10_000_000, 100];
 
 /// Most partial files kept for a retry.
 const PARTIAL_LIMIT: usize = 16;
@@ -249,7 +252,7 @@ impl<'a> Files<'a> {
     /// Takes a file whose content is in place. Whoever wrote it may not have synced it.
     fn confirm(&mut self, job @ Job { entry, place, .. }: &Job) -> Result<(), FileError> {
         self.advance(entry.size);
-        if !self.was_finished(entry, place) {
+        if !self.was_finished(entry, place) && !self.reader.is_of_gift() {
             // Opening a cloud's placeholder would download it.
             let is_here = fs::symlink_metadata(place).is_ok_and(|there| !there.is_placeholder());
             let file = is_here.then(|| open_to_sync(place));
@@ -269,6 +272,11 @@ impl<'a> Files<'a> {
         let Some(there) = there else { return Ok(false) };
         if there.is_placeholder() {
             return Ok(there.mtime_ns() == entry.mtime_ns);
+        }
+        if self.reader.is_of_gift() && entry.size > INLINE_LIMIT as u64 {
+            // A disk rounds a time by less than its own step.
+            let step = TIME_STEPS_NS.into_iter().find(|step| there.mtime_ns().unsigned_abs().is_multiple_of(*step));
+            return Ok(there.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
         }
         let file = fs::File::open(place).map_err(at(place))?;
         let metadata = file.metadata().map_err(at(place))?;

@@ -374,7 +374,10 @@ impl<'a> Rounds<'a> {
             return Ok(Prepared::Kept);
         }
         for log in logs {
-            self.files.set_aside(&log, self.options.dry_run).await?;
+            // A gift moves none of its recipient's files.
+            if !self.reader.is_of_gift() {
+                self.files.set_aside(&log, self.options.dry_run).await?;
+            }
             if let (key, place, Some(entry)) = log {
                 self.files.make(&Job { key, entry, place }).await?;
             }

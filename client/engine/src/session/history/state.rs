@@ -151,13 +151,22 @@ impl NodeStore for Scratch {
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
-        let plain = Bytes::from(object.encode(&InMemory)?);
-        // This hash is unkeyed, so it cannot collide with the keyed hashes of stored objects.
-        let hash = Digest::of(&plain);
-        let len = plain.len() as u32;
-        self.overlay.insert(hash, plain);
-        Ok((object.id(&self.keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
+        store_in_memory(&mut self.overlay, &self.keys, object)
     }
+}
+
+/// Adds an object to a reader's overlay.
+pub(in crate::session) fn store_in_memory(
+    overlay: &mut HashMap<Digest, Bytes>,
+    keys: &VaultKeys,
+    object: &dyn StoredObject,
+) -> Result<(ChunkId, PendingPointer), VaultError> {
+    let plain = Bytes::from(object.encode(&InMemory)?);
+    // This hash is unkeyed, so it cannot collide with the keyed hashes of stored objects.
+    let hash = Digest::of(&plain);
+    let len = plain.len() as u32;
+    overlay.insert(hash, plain);
+    Ok((object.id(keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
 }
 
 pub(in crate::session) async fn state(session: &Session) -> Result<State, SessionError> {

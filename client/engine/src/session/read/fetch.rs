@@ -7,7 +7,7 @@ mod cataloged;
 mod neighbours;
 mod slots;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -36,7 +36,7 @@ use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pages::Pages;
 use crate::vault::pointer::Pointer;
-use crate::vault::seal::{self, OpenError, Opener};
+use crate::vault::seal::{self, ChunkKey, OpenError, Opener};
 use crate::vault::tree::NodeCache;
 
 /// Cache size for opened chunks and tree nodes.
@@ -85,6 +85,8 @@ pub(in crate::session) struct Fetcher {
 struct Openers {
     keys: VaultKeys,
     idle: Mutex<Vec<Opener>>,
+    /// The keys of a gift's chunks, by the hashes in their pointers.
+    given: OnceLock<HashMap<Digest, ChunkKey>>,
 }
 
 impl Openers {
@@ -111,7 +113,7 @@ impl Fetcher {
         outage: Arc<Outage>,
         catalog: Catalog,
     ) -> Self {
-        let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()) });
+        let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
         let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
         Self {
             cluster,
@@ -139,6 +141,10 @@ impl Fetcher {
             self.neighbours.get_or_init(|| Neighbours::new(self.cluster.clone(), self.openers.keys.clone(), disk));
         }
         Ok(())
+    }
+
+    pub(super) fn given_keys(&self) -> &OnceLock<HashMap<Digest, ChunkKey>> {
+        &self.openers.given
     }
 
     pub(in crate::session) fn has_disk(&self) -> bool {
@@ -395,7 +401,10 @@ impl Fetcher {
                     let begin = (u64::from(pointer.offset) - start) as usize;
                     // The cluster returns the full range. A short one would fail the tag.
                     let bytes = stored.get(begin..begin + pointer.len as usize).unwrap_or_default();
-                    opened.push(opener.open_chunk(id, &pointer.hash, &bytes)?);
+                    opened.push(match openers.given.get().and_then(|keys| keys.get(&pointer.hash)) {
+                        Some(key) => opener.open_given(key, &bytes)?,
+                        None => opener.open_chunk(id, &pointer.hash, &bytes)?,
+                    });
                 }
                 Ok(opened)
             })

@@ -15,6 +15,7 @@ use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
+use crate::vault::seal::ChunkKey;
 use crate::vault::tree::{self, Absent, Detail, Listed, Loaded, Root};
 use crate::vault::{NodeStore, StoredObject, VaultError, path};
 
@@ -36,6 +37,18 @@ impl Session {
     /// A reader [with the catalog](Reader::with_catalog) for any stored trees. It has no files of its own.
     pub(in crate::session) fn catalog_reader(&self) -> Reader {
         Reader { shared: self.inner.readers.clone(), root: None, overlay: Arc::default(), source: Source::Catalog }
+    }
+
+    /// A reader for a tree whose `objects` are in memory, and whose chunks are another vault's.
+    pub(in crate::session) fn gift_reader(
+        &self,
+        root: Root,
+        objects: HashMap<Digest, Bytes>,
+        keys: HashMap<Digest, ChunkKey>,
+    ) -> Result<Reader, SessionError> {
+        let taken = self.inner.fetcher.given_keys().set(keys);
+        taken.map_err(|_| SessionError::Internal("a session opens only one gift".into()))?;
+        Ok(Reader { root, overlay: objects.into(), ..self.catalog_reader() })
     }
 }
 
@@ -66,6 +79,11 @@ impl NodeStore for Reader {
 impl Reader {
     pub(crate) fn keys(&self) -> &VaultKeys {
         &self.shared.keys
+    }
+
+    /// A gift's chunk ids are no hashes of their bytes, so no local file can be compared with them.
+    pub(crate) fn is_of_gift(&self) -> bool {
+        self.shared.fetcher.given_keys().get().is_some()
     }
 
     /// The same state for a job that reads much of its trees. It fetches them in batches, and only once.

@@ -15,6 +15,7 @@ use potluck_proto::wire;
 use super::needs::OVERTAKEN_LIMIT;
 use super::repack::Vacating;
 use crate::cluster::ReadError;
+use crate::session::gifts::record::{GiftRecord, PinnedGifts};
 use crate::session::history::ancestry::ANCESTORS;
 use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
 use crate::session::local::catalog::stripes::Facts;
@@ -113,6 +114,8 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
         (Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() }, Vec::new());
     plan.lacks_data = needed.lacks_data;
     let erased: HashSet<StripeId> = Erasures::of(session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
+    // Repacking a stripe that a gift needs would free nothing.
+    let pinned = PinnedGifts::by(session, GiftRecord::open(session, state).await?).await.stripes();
     let mut take = |stripe, live: u64, facts: Option<Facts>| {
         (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
         // An unavailable stripe stays where it is.
@@ -122,7 +125,8 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
         };
         plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
         let unused = u64::from(data_len).saturating_sub(live);
-        let must_move = unused as f64 > dead * f64::from(data_len) || erased.contains(&stripe);
+        let is_sparse = unused as f64 > dead * f64::from(data_len) && !pinned.contains(&stripe);
+        let must_move = is_sparse || erased.contains(&stripe);
         sparse.extend(must_move.then_some(Sparse { stripe, live, dead: unused }));
     };
     session.each_stripe(&needed, &mut take).await;
@@ -304,7 +308,16 @@ impl Writer {
 
     /// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
     /// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
-    pub async fn prune(mut self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
+    pub async fn prune(self, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
+        Ok(self.prune_naming_gifts(plan, progress).await?.0)
+    }
+
+    /// Also returns what it has found about gifts.
+    pub(crate) async fn prune_naming_gifts(
+        mut self,
+        plan: &Plan,
+        progress: &Progress,
+    ) -> Result<(Pruned, PinnedGifts), SessionError> {
         self.session.may_remove()?;
         refuse_newer(&self.joined.unheard, "a backup of another device")?;
         if self.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
@@ -323,7 +336,10 @@ impl Writer {
         // Others may have pruned meanwhile. Everything written from now on, including the list, survives this sweep.
         let number = self.joined.sweep.0 + 1;
         self.upload.name_sweep(number);
-        let listing = Sweep::new(number, &self.alive(progress).await?);
+        let gifts = Box::pin(self.prune_gifts()).await?;
+        let mut alive = self.alive(progress).await?;
+        alive.extend(gifts.stripes());
+        let listing = Sweep::new(number, &alive);
         let list = listing.encode();
         Sweep::decode(&list).map_err(unwritable("the list of live blocks"))?;
         let list = self.upload.put_plain(list).await?;
@@ -339,7 +355,7 @@ impl Writer {
         if is_followed {
             session.follow_in_catalog(Digest(list.0), listing).await?;
         }
-        Ok(Pruned { committed, moved, sweep })
+        Ok((Pruned { committed, moved, sweep }, gifts))
     }
 
     /// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
@@ -413,7 +429,7 @@ impl Writer {
 
     /// The stripes for a sweep's list. What the list lacks is deleted, so this takes no footprint from the catalog: it
     /// walks all trees, and verifies each node and list against the hash in its parent.
-    async fn alive(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+    pub(crate) async fn alive(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
         let (reader, trees) = self.stored_trees(progress).await?;
         // The survey fetches in batches what the catalog lacks.
         drop(reader.survey(trees.clone()).await);
@@ -458,6 +474,12 @@ impl Writer {
                 self.session.hold_what_is_left(unlisted.into_iter(), number).await?;
             } else {
                 self.session.hold(unlisted.into_iter(), number).await?;
+            }
+            // A gift may have been made during that prune. One that is lost must not stop all commits.
+            let mut pinned = PinnedGifts::by(&self.session, Box::pin(self.gifts()).await?).await.stripes();
+            pinned.retain(|stripe| !sweep.lists(stripe));
+            if !pinned.is_empty() {
+                self.session.hold_what_is_left(pinned.into_iter(), number).await?;
             }
         }
         self.joined.mixed = self.draws;

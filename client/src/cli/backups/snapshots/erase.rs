@@ -53,6 +53,8 @@ impl<'a> Erasing<'a> {
         all.extend((*emptied > 0).then(|| format!("Backups of nothing else are deleted: {emptied} of them.")));
         all.extend((!companions.is_empty()).then(|| "It is a database, so its logs go with it.".into()));
         all.extend(in_present_files.then(|| format!("{name} also goes out of the vault's present files.")));
+        all.extend(self.preview.gifts.iter().map(|gift| format!("That ends {gift}, but not what was received.")));
+        all.extend(self.preview.other_gifts.iter().map(|gift| format!("That may end {gift} too.")));
         all.push(format!("That frees about {}, unless other files have the same contents.", human::size(*bytes)));
         all.push(match self.edited_profile()? {
             Some(_) => "The files on your disks stay, but this computer will no longer back them up.".into(),

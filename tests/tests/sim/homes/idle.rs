@@ -9,7 +9,7 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::wire;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{create, have_settled, noise, store};
+use potluck_tests::vaults::{create, create_numbered, have_settled, noise, store};
 use tokio::time::sleep;
 
 use crate::{seconds, seed};
@@ -41,7 +41,7 @@ fn idle_replicas_send_little_and_one_that_was_cut_off_catches_up_within_a_minute
     among(6, async |mut cluster| {
         let mut sessions = Vec::new();
         for number in 0..12 {
-            let session = create(&mut cluster, Scheme::new(2, 2).unwrap()).await.unwrap();
+            let session = create_numbered(&mut cluster, Scheme::new(2, 2).unwrap(), number).await.unwrap();
             store(&session, &BTreeMap::from([("letter", noise(number, 1000))])).await;
             sessions.push(session);
         }

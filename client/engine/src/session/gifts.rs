@@ -1,0 +1,19 @@
+//! Gifts: files that one member lets another read where they are stored already.
+//!
+//! A gift is one stripe with an encrypted *list* of paths, pointers and chunk keys. Its *code* names that stripe and
+//! has the list's key. A *record* in the giver's vault makes prunes keep all these stripes until the gift ends.
+//! Layouts: FORMAT.md, "Gifts".
+
+mod code;
+mod error;
+mod giving;
+mod list;
+mod receiving;
+pub(super) mod record;
+
+pub use self::code::GiftCode;
+pub use self::error::GiftError;
+pub use self::giving::{Given, Recipient};
+pub use self::list::GiftList;
+pub use self::receiving::Gift;
+pub(crate) use self::record::GiftRecord;

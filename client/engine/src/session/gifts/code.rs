@@ -1,0 +1,125 @@
+//! The text that a giver passes on: where the gift's list is, its key, and when the gift ends.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bech32::primitives::decode::CheckedHrpstring;
+use bech32::{Bech32m, Hrp};
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::StripeId;
+use potluck_proto::text::tokens;
+use zeroize::Zeroizing;
+
+use super::error::GiftError;
+use crate::session::SessionError;
+use crate::vault::VaultError;
+use crate::vault::cipher::{self, NONCE_LEN};
+use crate::vault::keys::Key;
+use crate::vault::seal::SealError;
+
+const PREFIX: &str = "potgift";
+
+/// How long a gift lasts.
+pub(super) const LIFE_MS: u64 = 30 * 86_400_000;
+
+const MINUTE_MS: u64 = 60_000;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct GiftCode {
+    pub(super) stripe: StripeId,
+    pub(super) key: ListKey,
+}
+
+/// The key of one list. It depends on the gift's end, so that nobody can change that in a code.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct ListKey {
+    secret: Zeroizing<[u8; 16]>,
+    until_minute: u32,
+}
+
+impl ListKey {
+    pub(super) fn new(secret: [u8; 16], now_ms: u64) -> Self {
+        let until_minute = now_ms.saturating_add(LIFE_MS).div_ceil(MINUTE_MS).try_into().unwrap_or(u32::MAX);
+        Self { secret: secret.into(), until_minute }
+    }
+
+    fn derived(&self) -> Key {
+        let material = Zeroizing::new([&self.secret[..], &self.until_minute.to_le_bytes()].concat());
+        blake3::derive_key("potluck 2027 gift 1 list key", &material).into()
+    }
+
+    /// Call it once: the nonce is fixed. The length goes first, since a stripe is padded.
+    pub(super) fn seal(&self, mut list: Vec<u8>) -> Result<Vec<u8>, SessionError> {
+        let tag = cipher::encrypt(&self.derived(), [0; NONCE_LEN], &[], &mut list);
+        list.extend(tag.map_err(|_| VaultError::from(SealError::Library("cipher")))?);
+        Ok([&(list.len() as u32).to_le_bytes(), &list[..]].concat())
+    }
+
+    pub(super) fn open(&self, stripe: &[u8]) -> Result<Zeroizing<Vec<u8>>, GiftError> {
+        let mut decoder = Decoder::new(stripe);
+        let len = decoder.u32("length")?;
+        let sealed = decoder.raw("list", len as usize)?;
+        cipher::decrypt(&self.derived(), [0; NONCE_LEN], &[], sealed).map(Into::into).map_err(|_| GiftError::Garbled)
+    }
+}
+
+impl GiftCode {
+    /// When the gift ends, in milliseconds since 1970.
+    #[must_use]
+    pub fn until_ms(&self) -> u64 {
+        u64::from(self.key.until_minute) * MINUTE_MS
+    }
+
+    pub(super) fn encode(&self) -> Encoder {
+        let mut encoder = Encoder::new();
+        encoder.raw(self.stripe.as_bytes()).raw(&*self.key.secret).u32(self.key.until_minute);
+        encoder
+    }
+
+    pub(super) fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
+        let stripe = decoder.id("stripe")?;
+        Ok(Self { stripe, key: ListKey { secret: decoder.array("secret")?.into(), until_minute: decoder.u32("end")? } })
+    }
+}
+
+impl fmt::Display for GiftCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = Zeroizing::new(self.encode().into_bytes());
+        bech32::encode_to_fmt::<Bech32m, _>(f, Hrp::parse_unchecked(PREFIX), &bytes).map_err(|_| fmt::Error)
+    }
+}
+
+impl FromStr for GiftCode {
+    type Err = GiftError;
+
+    /// Finds the code in a pasted message.
+    fn from_str(text: &str) -> Result<Self, GiftError> {
+        let read = |token: &str| {
+            let bytes = Zeroizing::new(Vec::from_iter(CheckedHrpstring::new::<Bech32m>(token).ok()?.byte_iter()));
+            Self::decode(&mut Decoder::new(&bytes)).ok()
+        };
+        match &tokens(text, &format!("{PREFIX}1"), |token| read(token).is_some())[..] {
+            [_, _, ..] => Err(GiftError::SeveralCodes),
+            found => found.first().and_then(|token| read(token)).ok_or(GiftError::Garbled),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_code_survives_a_mail_but_neither_a_typo_nor_a_later_end() {
+        let code = GiftCode { stripe: StripeId([1; 32]), key: ListKey::new([2; 16], 0) };
+        assert_eq!(code.encode().as_slice(), [&[1; 32][..], &[2; 16], &43_200_u32.to_le_bytes()].concat());
+        let text = code.to_string();
+        let mail = format!("> Here: “{}\r\n> {}”. Enjoy", &text[..60], text[60..].to_uppercase());
+        assert!(mail.parse::<GiftCode>().unwrap() == code);
+        assert!(text.replacen('q', "p", 1).parse::<GiftCode>().is_err());
+
+        let sealed = code.key.seal(b"list".into()).unwrap();
+        assert_eq!(*code.key.open(&sealed).unwrap(), b"list");
+        assert!(ListKey::new([2; 16], 1).open(&sealed).is_err());
+    }
+}

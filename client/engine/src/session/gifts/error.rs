@@ -1,0 +1,67 @@
+//! Why something cannot be given or received.
+
+use potluck_proto::encoding::DecodeError;
+
+use crate::exit::ExitCode;
+use crate::human;
+use crate::session::SessionError;
+use crate::vault::VaultError;
+
+/// Names in it are ready for display.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GiftError {
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    #[error("the club has no other member called \"{name}\" who gives space. You can give to: {others}")]
+    UnknownRecipient { name: String, others: String },
+    #[error("this computer may only make and read backups. Give from one that was set up with your 24 words")]
+    NoRight,
+    #[error("there is no such gift. Still open: {}", if .0.is_empty() { "none".into() } else { .0.join("; ") })]
+    UnknownGift(Vec<String>),
+    #[error("that is a database whose newest changes are in a log beside it. Give its folder")]
+    HasLog,
+    #[error("only a file or a folder can be given. For a link, name what it leads to")]
+    NotGivable,
+    #[error("that is too much for one gift, which holds about 130 GB or 100,000 files. Give its folders one by one")]
+    TooLarge,
+    #[error("that is not the code of a gift, or a part of it is missing or mistyped. It begins with potgift1")]
+    Garbled,
+    #[error("that text has the codes of several gifts. Receive them one by one")]
+    SeveralCodes,
+    #[error("only a member who gives space to the club can receive a gift. This vault has no machine there")]
+    NoNode,
+    #[error("this gift is for {0}, not for you")]
+    ForAnother(String),
+    #[error("this gift has ended on {}. Ask for it to be given again", human::date(*.0))]
+    Expired(u64),
+    #[error("your club does not have this gift: it has ended, or is from another club. Ask for it to be given again")]
+    Gone,
+    #[error(
+        "the machines that answer do not have this gift. Try again when {0}. If that does not help, ask for it to be \
+         given again"
+    )]
+    OutOfReach(String),
+    #[error("this gift cannot be read, and nothing of it was written")]
+    Malformed(#[from] DecodeError),
+}
+
+impl From<VaultError> for GiftError {
+    fn from(error: VaultError) -> Self {
+        Self::Session(error.into())
+    }
+}
+
+impl GiftError {
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        match self {
+            Self::Session(error) => error.exit(),
+            Self::UnknownRecipient { .. } | Self::NotGivable | Self::TooLarge | Self::HasLog => ExitCode::Usage,
+            Self::NoRight | Self::Garbled | Self::SeveralCodes | Self::NoNode | Self::ForAnother(_) => ExitCode::Keys,
+            Self::Expired(_) | Self::Gone | Self::UnknownGift(_) => ExitCode::Missing,
+            Self::OutOfReach(_) => ExitCode::Unavailable,
+            Self::Malformed(_) => ExitCode::Damaged,
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Makes a gift. It reads trees and chunk lists, but none of the files' bytes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use potluck_proto::text::{excerpt, same_name};
+use rand::RngExt;
+
+use super::code::{GiftCode, ListKey};
+use super::error::GiftError;
+use super::list::{CHUNK_LIMIT, GiftChunk, GiftItem, GiftList, ITEM_LIMIT, LIST_LIMIT, is_plain};
+use super::record::GiftRecord;
+use crate::human;
+use crate::session::{Reader, Session, Writer};
+use crate::vault::content::{Piece, Pieces};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::seal::ChunkKey;
+use crate::vault::{VaultError, path};
+
+/// Another member who has a vault and a node.
+#[derive(Debug, Clone)]
+pub struct Recipient {
+    pub name: String,
+    zone: String,
+}
+
+impl Recipient {
+    #[must_use]
+    pub fn all(session: &Session) -> Vec<Self> {
+        let table = session.cluster().members().table();
+        let own = table.owner(&session.vault_id()).map(|owner| owner.zone.as_str());
+        let vaults = table.vaults().map(|cert| cert.vault());
+        let named = vaults.filter_map(|vault| Some((table.serving_zone(&vault)?, table.owner_name(&vault)?)));
+        let by_zone = BTreeMap::from_iter(named.filter(|(zone, _)| Some(*zone) != own));
+        by_zone.into_iter().map(|(zone, name)| Self { name: name.into(), zone: zone.into() }).collect()
+    }
+
+    pub fn named(session: &Session, name: &str) -> Result<Self, GiftError> {
+        let all = Self::all(session);
+        // A zone is certified, while a machine names itself.
+        let certified = all.iter().find(|it| same_name(&it.zone, name));
+        certified.or_else(|| all.iter().find(|it| same_name(&it.name, name))).cloned().ok_or_else(|| {
+            let names = Vec::from_iter(all.iter().map(|it| human::name(it.name.as_bytes())));
+            let others = if names.is_empty() { "nobody yet".into() } else { names.join(", ") };
+            GiftError::UnknownRecipient { name: excerpt(name), others }
+        })
+    }
+}
+
+/// A gift that has been made.
+pub struct Given {
+    pub code: GiftCode,
+    pub files: u64,
+    pub bytes: u64,
+    /// Links, special files, and keys that are no paths.
+    pub left_out: u64,
+    /// The size of its list, before coding.
+    pub list_bytes: u64,
+}
+
+impl Writer {
+    /// Gives a file or folder, as [`Reader::lookup`] has returned it, and commits. The reader must be of this writer's
+    /// base or of one of its snapshots, or else a prune may have freed the data.
+    #[doc(hidden)]
+    pub async fn give(
+        mut self,
+        reader: &Reader,
+        (key, entry): (Bytes, Entry),
+        to: &Recipient,
+    ) -> Result<Given, GiftError> {
+        let session = self.session.clone();
+        session.may_remove().map_err(|_| GiftError::NoRight)?;
+        if key.is_empty() || !matches!(entry.kind, Kind::File | Kind::Dir) {
+            return Err(GiftError::NotGivable);
+        }
+        let reader = &reader.clone().with_catalog();
+        let now_ns = session.now_ms().cast_signed().saturating_mul(1_000_000);
+        let list = GiftList { to: to.zone.clone(), items: Vec::new() };
+        let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, other_bytes: 0 };
+        let above = path::parent(&key).len();
+        builder.add(&key[above..], &entry).await?;
+        let mut scan = reader.scan_whole(key.clone());
+        while entry.kind == Kind::Dir
+            && let Some((key, entry)) = scan.next().await?
+        {
+            builder.add(&key[above..], &entry).await?;
+        }
+        let ListBuilder { list, left_out, .. } = builder;
+        let encoded = Some(list.encode()).filter(|it| it.len() <= LIST_LIMIT).ok_or(GiftError::TooLarge)?;
+        GiftList::decode(&encoded)?;
+        let list_bytes = encoded.len() as u64;
+
+        let list_key = ListKey::new(session.inner.with_rng(RngExt::random), session.now_ms());
+        let code = GiftCode { stripe: self.upload.put_plain(list_key.seal(encoded)?).await?, key: list_key };
+        let record = GiftRecord { code: code.clone(), given: key, to: to.name.clone() };
+        self.change_snapshots(vec![record.to_change()]).await?;
+        self.commit().await?;
+        Ok(Given { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
+    }
+}
+
+struct ListBuilder<'a> {
+    reader: &'a Reader,
+    list: GiftList,
+    /// For a file without a time. The recipient tells versions apart by size and time.
+    now_ns: i64,
+    left_out: u64,
+    chunks: usize,
+    /// Of the keys and the inline files.
+    other_bytes: usize,
+}
+
+impl ListBuilder<'_> {
+    async fn add(&mut self, key: &[u8], entry: &Entry) -> Result<(), GiftError> {
+        let kind_of_key = if key.ends_with(b"/") { Kind::Dir } else { Kind::File };
+        if entry.kind != kind_of_key || !is_plain(key) {
+            self.left_out += 1;
+            return Ok(());
+        }
+        // A folder of the present files need not have an entry.
+        for folder in (0..key.len()).filter(|at| key[*at] == b'/').map(|at| &key[..=at]) {
+            if !self.list.has(folder) {
+                self.push(GiftItem { key: Bytes::copy_from_slice(folder), ..GiftItem::default() })?;
+            }
+        }
+        if entry.kind == Kind::Dir {
+            return Ok(());
+        }
+        let mtime_ns = entry.modified_ns().filter(|ns| *ns != 0).unwrap_or(self.now_ns);
+        let mut item = GiftItem { key: Bytes::copy_from_slice(key), mtime_ns, ..GiftItem::default() };
+        let mut pieces = Pieces::whole(entry);
+        while let Some(piece) = pieces.next(self.reader, self.reader.keys()).await? {
+            match piece {
+                Piece::Inline(bytes) => item.inline = Bytes::copy_from_slice(&bytes),
+                Piece::Chunk { .. } if self.chunks == CHUNK_LIMIT => return Err(GiftError::TooLarge),
+                Piece::Chunk { chunk, .. } => {
+                    let at = chunk.pointer.sealed().map_err(VaultError::from)?;
+                    let key = ChunkKey::of(self.reader.keys(), &at.hash, chunk.size).map_err(VaultError::from)?;
+                    item.chunks.push(GiftChunk { stripe: at.stripe, offset: at.offset, len: at.len, key });
+                    self.chunks += 1;
+                }
+            }
+        }
+        self.push(item)
+    }
+
+    fn push(&mut self, item: GiftItem) -> Result<(), GiftError> {
+        self.other_bytes += item.key.len() + item.inline.len();
+        self.list.items.push(item);
+        let fits = self.list.items.len() <= ITEM_LIMIT && self.other_bytes <= LIST_LIMIT;
+        if fits { Ok(()) } else { Err(GiftError::TooLarge) }
+    }
+}

@@ -1,0 +1,124 @@
+//! Opens a gift. Its list becomes a tree in memory, from which an ordinary restore gets the files.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use potluck_proto::id::{ChunkId, Digest, NodeId};
+
+use super::code::GiftCode;
+use super::error::GiftError;
+use super::list::{GiftChunk, GiftItem};
+use super::record::fetch_list;
+use crate::cluster::ReadError;
+use crate::human;
+use crate::session::history::state::store_in_memory;
+use crate::session::{Reader, Session, SessionError};
+use crate::vault::content::ContentBuilder;
+use crate::vault::entry::{ChunkRef, Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::pointer::{PendingPointer, StripeRef};
+use crate::vault::seal::ChunkKey;
+use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
+
+/// A gift for this member.
+pub struct Gift {
+    /// The member in whose vault it lies, ready for display.
+    pub from: String,
+    /// The name of its one file or folder.
+    pub name: Bytes,
+    pub files: u64,
+    pub bytes: u64,
+    pub(crate) reader: Reader,
+}
+
+impl Gift {
+    /// Afterwards the session is of use only for this gift.
+    pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
+        let table = session.cluster().members().table();
+        let own = table.serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
+        if session.now_ms() > code.until_ms() {
+            return Err(GiftError::Expired(code.until_ms()));
+        }
+        session.cluster().read_gifts();
+        let list = match fetch_list(session, code).await {
+            Err(GiftError::Session(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. }))) => {
+                return Err(Self::obstacle(session).await.map_or(GiftError::Gone, GiftError::OutOfReach));
+            }
+            list => list?,
+        };
+        if list.to != own {
+            let vault = table.vaults().map(|cert| cert.vault()).find(|it| table.serving_zone(it) == Some(&list.to));
+            let name = vault.and_then(|vault| table.owner_name(&vault)).unwrap_or(&list.to);
+            return Err(GiftError::ForAnother(human::name(name.as_bytes())));
+        }
+        let giver = session.cluster().header(code.stripe).await.map_err(SessionError::from)?.vault;
+        let from = table.owner_name(&giver).map_or_else(|| format!("vault {}", giver.short()), String::from);
+        let name = list.keys().next().map(|key| key.slice_ref(path::name(key))).unwrap_or_default();
+        Ok(Self {
+            from: human::name(from.as_bytes()),
+            name,
+            files: list.files(),
+            bytes: list.bytes(),
+            reader: MemoryTree::reader(session, list.items).await?,
+        })
+    }
+
+    /// What must happen before all machines serve gifts, such as "nas is on". `None` if all do.
+    pub async fn obstacle(session: &Session) -> Option<String> {
+        let away = session.nodes_away().await;
+        let table = session.cluster().members().table();
+        let needs = |(node, label): (NodeId, String)| match table.whereabouts(&node) {
+            _ if !session.cluster().members().ring().contains(&node) => None,
+            Some(said) if !said.habits.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
+            _ => away.contains(&node).then(|| format!("{label} is on")),
+        };
+        Some(Vec::from_iter(table.labels().into_iter().filter_map(needs)).join(" and ")).filter(|it| !it.is_empty())
+    }
+}
+
+/// Tree nodes and chunk lists that are never stored, and the keys of their chunks. Both go by their pointers' hashes.
+struct MemoryTree {
+    keys: VaultKeys,
+    objects: HashMap<Digest, Bytes>,
+    chunk_keys: HashMap<Digest, ChunkKey>,
+}
+
+impl MemoryTree {
+    async fn reader(session: &Session, items: Vec<GiftItem>) -> Result<Reader, SessionError> {
+        let keys = &session.inner.keys;
+        let mut store = Self { keys: keys.clone(), objects: HashMap::new(), chunk_keys: HashMap::new() };
+        let mut changes = Vec::with_capacity(items.len());
+        for item in items {
+            changes.push((item.key.clone(), Some(store.entry(item).await?)));
+        }
+        let root = tree::apply(&mut store, keys, &None, changes).await?;
+        session.gift_reader(root, store.objects, store.chunk_keys)
+    }
+
+    async fn entry(&mut self, item: GiftItem) -> Result<Entry, VaultError> {
+        let kind = if item.is_folder() { Kind::Dir } else { Kind::File };
+        let mut entry = Entry { mtime_ns: item.mtime_ns, ..Entry::inline(kind, item.inline) };
+        let mut content = ContentBuilder::new();
+        for GiftChunk { stripe, offset, len, key } in item.chunks {
+            // No giver can choose this hash, and so none can stand in for a chunk of the recipient's own.
+            let hash = Digest::of(&[&key.key[..], &key.nonce, &key.size.to_le_bytes()].concat());
+            let pointer = PendingPointer { stripe: StripeRef::Sealed(stripe), offset, len, hash };
+            content.push_ref(self, ChunkRef { id: ChunkId(hash.0), size: key.size.into(), pointer }).await?;
+            self.chunk_keys.insert(hash, key);
+        }
+        if !content.is_empty() {
+            (entry.size, entry.content) = content.finish(self).await?;
+        }
+        Ok(entry)
+    }
+}
+
+impl NodeStore for MemoryTree {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        self.objects.get(&pointer.hash).cloned().ok_or(VaultError::WrongId("a part of a gift"))
+    }
+
+    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        store_in_memory(&mut self.objects, &self.keys, object)
+    }
+}

@@ -1,0 +1,176 @@
+//! The giver's record of a gift: an entry of the snapshot tree, which no guest can write.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use potluck_proto::encoding::Decoder;
+use potluck_proto::id::StripeId;
+use potluck_proto::text::same_name;
+
+use super::code::{GiftCode, LIFE_MS};
+use super::error::GiftError;
+use super::list::GiftList;
+use crate::cluster::ReadError;
+use crate::human;
+use crate::session::{Session, SessionError, State, Writer};
+use crate::vault::entry::{Content, Entry, INLINE_LIMIT, Kind};
+use crate::vault::tree::{Change, Root, Scan};
+use crate::vault::{NodeStore, path};
+
+const FOLDER: &str = "gift/";
+
+pub(crate) struct GiftRecord {
+    pub(crate) code: GiftCode,
+    /// The key of what was given, in the giver's tree.
+    pub(super) given: Bytes,
+    /// The recipient's name.
+    pub(super) to: String,
+}
+
+impl GiftRecord {
+    fn key(&self) -> Bytes {
+        [format!("{FOLDER}{}/", self.code.stripe).as_bytes(), &self.given].concat().into()
+    }
+
+    pub(super) fn to_change(&self) -> Change {
+        let mut encoder = self.code.encode();
+        encoder.bytes(self.to.as_bytes());
+        (self.key(), Some(Entry::inline(Kind::File, encoder.into_bytes())))
+    }
+
+    fn decode(key: &Bytes, entry: &Entry) -> Option<Self> {
+        let Content::Inline(value) = &entry.content else { return None };
+        let mut decoder = Decoder::new(value);
+        let code = GiftCode::decode(&mut decoder).ok()?;
+        let given = key.slice_ref(key.strip_prefix(format!("{FOLDER}{}/", code.stripe).as_bytes())?);
+        Some(Self { code, given, to: decoder.text("recipient", INLINE_LIMIT).ok()?.into() })
+    }
+
+    /// Those in a snapshot tree.
+    async fn all(session: &Session, store: &impl NodeStore, root: &Root) -> Result<Vec<Self>, SessionError> {
+        let mut scan = Scan::new(&session.inner.keys, root, FOLDER.into());
+        let mut records = Vec::new();
+        loop {
+            match scan.next(store).await {
+                Ok(Some((key, entry))) => records.extend(Self::decode(&key, &entry)),
+                Ok(None) => return Ok(records),
+                // A prune or an erasure meets the same loss, and goes on only if that is accepted.
+                Err(error) => _ = scan.skip().ok_or(error)?,
+            }
+        }
+    }
+
+    /// Those of a state that have not ended.
+    pub(crate) async fn open(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
+        let all = Self::all(session, &session.reader(state).with_catalog(), &state.snapshots).await?;
+        Ok(all.into_iter().filter(|gift| gift.is_open(session.now_ms())).collect())
+    }
+
+    /// An end far ahead comes from a wrong clock or a thief, and must not tie up the vault's room.
+    fn is_open(&self, now_ms: u64) -> bool {
+        (now_ms..now_ms.saturating_add(2 * LIFE_MS)).contains(&self.code.until_ms())
+    }
+
+    /// Whether the path with this key is the given one, or lies above or below it.
+    pub(crate) fn touches(&self, key: &[u8]) -> bool {
+        let [Ok(given), Ok(other)] = [&self.given[..], key].map(path::dir) else { return false };
+        given.starts_with(&other) || other.starts_with(&given)
+    }
+
+    /// For example "the gift of /photos/holiday to Bob".
+    pub(crate) fn label(&self) -> String {
+        format!("the gift of /{} to {}", human::name(&self.given), human::name(self.to.as_bytes()))
+    }
+
+    /// The stripes of its files.
+    pub(crate) async fn stripes(&self, session: &Session) -> Result<BTreeSet<StripeId>, GiftError> {
+        Ok(fetch_list(session, &self.code).await?.stripes())
+    }
+}
+
+pub(super) async fn fetch_list(session: &Session, code: &GiftCode) -> Result<GiftList, GiftError> {
+    let cluster = session.cluster();
+    let header = cluster.header(code.stripe).await.map_err(SessionError::from)?;
+    let sealed = cluster.read(code.stripe, 0..header.data_len.into()).await.map_err(SessionError::from)?;
+    Ok(GiftList::decode(&code.key.open(&sealed)?)?)
+}
+
+/// What open gifts need.
+#[derive(Default)]
+pub(crate) struct PinnedGifts {
+    /// Each with the stripes of its files.
+    pub(crate) readable: Vec<(GiftRecord, BTreeSet<StripeId>)>,
+    /// Their lists cannot be read, so nothing can be kept for them.
+    pub(crate) unreadable: Vec<(GiftRecord, GiftError)>,
+}
+
+impl PinnedGifts {
+    pub(in crate::session) async fn by(session: &Session, mut records: Vec<GiftRecord>) -> Self {
+        let mut pinned = Self::default();
+        records.retain(|record| record.is_open(session.now_ms()));
+        for record in records {
+            match Box::pin(record.stripes(session)).await {
+                Ok(stripes) => pinned.readable.push((record, stripes)),
+                Err(why) => pinned.unreadable.push((record, why)),
+            }
+        }
+        pinned
+    }
+
+    pub(in crate::session) fn stripes(&self) -> BTreeSet<StripeId> {
+        self.readable.iter().flat_map(|(record, files)| files.iter().chain([&record.code.stripe])).copied().collect()
+    }
+}
+
+impl Writer {
+    /// The records that the next commit will have.
+    pub(in crate::session) async fn gifts(&self) -> Result<Vec<GiftRecord>, SessionError> {
+        GiftRecord::all(&self.session, &self.upload, &self.joined.snapshots).await
+    }
+
+    /// Removes the records of the gifts that have ended or cannot be read. Returns what the others need.
+    pub(in crate::session) async fn prune_gifts(&mut self) -> Result<PinnedGifts, SessionError> {
+        let now_ms = self.session.now_ms();
+        let (open, ended): (Vec<_>, Vec<_>) = self.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
+        let pinned = PinnedGifts::by(&self.session, open).await;
+        for (_, why) in &pinned.unreadable {
+            // The rest of the list may be on a machine that is only asleep.
+            if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
+                && !self.session.nodes_away().await.is_empty()
+            {
+                return Err(why.clone().into());
+            }
+        }
+        self.drop_gifts(&ended).await?;
+        for (record, _) in &pinned.unreadable {
+            self.drop_gifts(std::slice::from_ref(record)).await?;
+        }
+        Ok(pinned)
+    }
+
+    /// Their codes stop working with the next prune.
+    pub(crate) async fn drop_gifts(&mut self, gifts: &[GiftRecord]) -> Result<(), SessionError> {
+        if gifts.is_empty() {
+            return Ok(());
+        }
+        self.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
+    }
+}
+
+impl Session {
+    /// Ends the open gifts to this member of any of these keys, or of a path above or below one. Returns their labels.
+    #[doc(hidden)]
+    pub async fn end_gifts(&self, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
+        self.may_remove().map_err(|_| GiftError::NoRight)?;
+        let mut writer = self.writer().await?;
+        let is_meant = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
+        let (meant, others): (Vec<_>, Vec<_>) =
+            GiftRecord::open(self, writer.base()).await?.into_iter().partition(is_meant);
+        if meant.is_empty() {
+            return Err(GiftError::UnknownGift(others.iter().map(GiftRecord::label).collect()));
+        }
+        writer.drop_gifts(&meant).await?;
+        writer.commit().await?;
+        Ok(meant.iter().map(GiftRecord::label).collect())
+    }
+}

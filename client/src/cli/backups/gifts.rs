@@ -1,0 +1,283 @@
+//! `potluck give` and `potluck receive`, and what they share with the page.
+
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use clap::Args;
+use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Given, Recipient};
+use potluck_proto::os::canonical;
+use potluck_proto::text::same_name;
+use serde::Serialize;
+
+use crate::archive::RestoreStats;
+use crate::archive::paths::{absolute, as_stored};
+use crate::cli::context::Context;
+use crate::cli::failure::{Missing, Usage};
+use crate::cli::files::restored::{asides, conclude, explain};
+use crate::cli::gaps;
+use crate::cli::options::Options;
+use crate::cli::terminal::console::{Console, Job};
+use crate::cli::terminal::prompt;
+use crate::os::{NameBytes, names};
+use crate::session::home::expanded;
+use crate::session::{Reader, Session, SessionError, State};
+use crate::tasks::browse::PRESENT;
+use crate::tasks::lookup::{find, find_of_machine, has_log};
+use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::waiting;
+use crate::vault::entry::{Entry, Kind};
+use crate::{ExitCode, human};
+
+pub(crate) const FOR_GOOD: &str = "What you have given cannot be taken back.";
+
+#[derive(Debug, Args)]
+#[command(after_help = "Prints a code that works for 30 days, also while this computer is off. The files are not \
+uploaded again. The code opens exactly these files, as they are stored now. What you have given cannot be taken back.")]
+pub(crate) struct Give {
+    /// A file or folder, as the latest backup has it. One that 'put' or a mount has stored comes first
+    path: OsString,
+    /// The member who gets it, as 'potluck status' names it
+    #[arg(long, value_name = "NAME")]
+    to: String,
+    /// Take it from this backup: the first digits of its id, or 'latest'
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<String>,
+    /// End that gift before its 30 days, so that a prune can free its data
+    #[arg(long, conflicts_with = "snapshot")]
+    end: bool,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Nothing is overwritten. After an interruption, the same command fetches the rest.")]
+pub(crate) struct Receive {
+    /// The code that 'potluck give' has printed; - is standard input
+    code: String,
+    /// The folder into which the given file or folder goes
+    #[arg(long, short, value_name = "DIR")]
+    target: PathBuf,
+    #[command(flatten)]
+    pub(crate) options: Options,
+}
+
+#[derive(Serialize)]
+struct GivenObject<'a> {
+    code: String,
+    to: &'a str,
+    files: u64,
+    bytes: u64,
+    left_out: u64,
+    list_bytes: u64,
+    until_ms: u64,
+}
+
+#[derive(Serialize)]
+struct ReceivedObject<'a> {
+    from: &'a str,
+    files: u64,
+    bytes: u64,
+    as_they_were: u64,
+    kept: u64,
+    left_out: u64,
+    path: &'a str,
+}
+
+/// What is to be given.
+struct Chosen {
+    reader: Reader,
+    found: (Bytes, Entry),
+    /// Such as "the present files".
+    origin: String,
+}
+
+/// `source` names a snapshot, or is [`PRESENT`]. Without one, the present files come before the latest backup.
+async fn choose(
+    context: &Context<'_>,
+    (session, state): (&Session, &State),
+    source: Option<&str>,
+    path: &OsStr,
+) -> anyhow::Result<Chosen> {
+    let is_absent = |error: &SessionError| matches!(error, SessionError::NotFound(_) | SessionError::Path(_));
+    let missing = |origin: &str| {
+        let path = human::path(path.as_ref());
+        Missing(format!("{path} is not in {origin}. Back it up first, or look for it with 'potluck find NAME'"))
+    };
+    if source.is_none_or(|source| source == PRESENT) {
+        let reader = session.reader(state);
+        match find(&reader, path).await {
+            Err(error) if source.is_none() && is_absent(&error) => {}
+            found => return Ok(Chosen { found: found?, reader, origin: "the present files".into() }),
+        }
+    }
+    let name = source.unwrap_or("latest");
+    let mut all = context.snapshots(session, state).await?;
+    ensure!(!all.is_empty(), missing("the vault"));
+    keep_those_of(&mut all, name, &[path.into()]);
+    let snapshot = &pick(context.screen, session, &all, name)?.snapshot;
+    let origin =
+        format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
+    let reader = session.reader(&state.at(snapshot));
+    let found = match find_of_machine(&reader, path).await {
+        Err(error) if is_absent(&error) => return Err(missing(&origin).into()),
+        found => found?,
+    };
+    let given = super::restore::path_of(&found.0);
+    for gap in session.gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
+        context.screen.warn(format!("that backup has a gap at {}", gaps::line(gap)));
+    }
+    if same_name(&snapshot.host, session.host()) {
+        warn_of_changes(context, &reader, &found.0).await?;
+    }
+    Ok(Chosen { reader, found, origin })
+}
+
+/// People weed a folder out just before they give it.
+async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) -> Result<(), SessionError> {
+    let mut scan = reader.scan(given.clone());
+    while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == given || given.ends_with(b"/")) {
+        let size = names::local(&key).and_then(|place| place.metadata().ok()).map(|there| there.len());
+        if entry.kind == Kind::File && size != Some(entry.size) {
+            context.screen.warn(format!(
+                "the gift has files that you have since deleted or changed, such as /{}. If your friend should not \
+                 get them, do not send this code: back up, and give again",
+                human::name(&key)
+            ));
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a gift, and returns it with sentences about it.
+pub(crate) async fn make(
+    context: &Context<'_>,
+    session: &Session,
+    source: Option<&str>,
+    path: &OsStr,
+    to: &Recipient,
+) -> anyhow::Result<(Given, Vec<String>)> {
+    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    let writer = context.writer(session).await?;
+    let Chosen { reader, found, origin } = choose(context, (session, writer.base()), source, path).await?;
+    ensure!(!has_log(&reader, &found.0, &found.1).await?, GiftError::HasLog);
+    let what = human::name(&found.0);
+    let given = waiting(context.screen, "the list of the files", Box::pin(writer.give(&reader, found, to))).await?;
+    let mut said = vec![format!(
+        "{} can receive /{what} until {}: {}, {}, from {origin}.",
+        human::name(to.name.as_bytes()),
+        human::date(given.code.until_ms()),
+        human::count(given.files, "file"),
+        human::size(given.bytes),
+    )];
+    said.extend((given.left_out > 0).then(|| format!("Links and special files are left out: {}.", given.left_out)));
+    said.extend(Gift::obstacle(session).await.map(|needed| format!("Some of it may have to wait until {needed}.")));
+    said.push(format!("Send the code in a private message. {FOR_GOOD}"));
+    Ok((given, said))
+}
+
+pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<ExitCode> {
+    let session = context.open().await?;
+    let path = expanded(args.path.into());
+    if args.end {
+        return end(context, session, &path, &args.to).await;
+    }
+    let to = Recipient::named(&session, &args.to)?;
+    let (given, said) = make(context, &session, args.snapshot.as_deref(), path.as_os_str(), &to).await?;
+    let Given { code, files, bytes, left_out, list_bytes } = given;
+    if context.screen.json {
+        let until_ms = code.until_ms();
+        let object = GivenObject { code: code.to_string(), to: &to.name, files, bytes, left_out, list_bytes, until_ms };
+        context.screen.object(&serde_json::to_value(object)?)?;
+    } else {
+        context.screen.line(code)?;
+        said.iter().for_each(|sentence| context.screen.note(sentence));
+        context.screen.note("Your friend runs: potluck receive CODE --target FOLDER");
+    }
+    session.close().await;
+    Ok(ExitCode::Success)
+}
+
+async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
+    let [_, followed] = absolute(path);
+    let ended =
+        session.end_gifts(&[path.as_os_str().as_bytes(), as_stored(&followed).as_os_str().as_bytes()], to).await?;
+    session.close().await;
+    for gift in ended {
+        match context.screen.json {
+            true => context.screen.object(&serde_json::json!({ "ended": gift }))?,
+            false => {
+                context.screen.remark(format!("The next 'potluck prune' ends {gift}. What was received stays."))?
+            }
+        }
+    }
+    Ok(ExitCode::Success)
+}
+
+/// The giver chooses the names, and could otherwise add `.ssh` or a program that starts at login.
+pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
+    let mut missing = target.ancestors().take_while(|above| !above.exists());
+    ensure!(!missing.any(|part| part.ends_with("..")), Usage("name the folder without '..'".into()));
+    let home = std::env::home_dir().and_then(|home| canonical(&home).ok());
+    let holds_home = home.zip(canonical(target).ok()).is_some_and(|(home, target)| home.starts_with(target));
+    let refusal = "a gift does not go straight into your home folder, or above it. Name a folder such as ~/Gifts";
+    ensure!(!holds_home, Usage(refusal.into()));
+    Ok(())
+}
+
+/// Fetches a gift with a bar. Returns what was done, and where the gift is.
+pub(crate) async fn fetch(
+    context: &Context<'_>,
+    session: &Session,
+    gift: &Gift,
+    target: &Path,
+) -> anyhow::Result<(RestoreStats, PathBuf)> {
+    let console = Console::new(context.screen, Job::Restore { dry_run: false }, gift.bytes);
+    let stats = gift.receive(session, &context.home, target, &console).await.map_err(explain)?;
+    drop(console);
+    if stats.kept > 0 {
+        let count = human::count(stats.kept, "file");
+        context
+            .screen
+            .warn(format!("the names of {count} are taken by yours, which stay. To get all, choose an empty folder"));
+    }
+    if stats.left_out > 0 {
+        let when = Gift::obstacle(session).await.map(|needed| format!(" when {needed}")).unwrap_or_default();
+        context.screen.warn(format!("try again{when}. If that does not help, ask {} to give it again", gift.from));
+    }
+    Ok((stats, target.join(names::holdable(&gift.name))))
+}
+
+pub(crate) async fn receive(context: &Context<'_>, args: Receive) -> anyhow::Result<ExitCode> {
+    let code: GiftCode = match args.code.as_str() {
+        "-" => prompt::read_bounded(std::io::stdin().lock())?.parse()?,
+        typed => typed.parse()?,
+    };
+    let target = expanded(args.target);
+    check_target(&target)?;
+    let session = context.open().await?;
+    let begun = Instant::now();
+    let gift = waiting(context.screen, "the gift's list of files", Box::pin(Gift::open(&session, &code))).await?;
+    let (stats, place) = fetch(context, &session, &gift, &target).await?;
+    let RestoreStats { files, bytes, same, kept, left_out, .. } = stats;
+    if context.screen.json {
+        let path = &place.to_string_lossy();
+        let object = ReceivedObject { from: &gift.from, files, bytes, as_they_were: same, kept, left_out, path };
+        context.screen.object(&serde_json::to_value(object)?)?;
+    } else {
+        context.screen.remark(format!(
+            "received {}{} from {}, {} in {}: {}",
+            human::count(files, "file"),
+            asides(&stats),
+            gift.from,
+            human::size(bytes),
+            human::pace(bytes, begun.elapsed()),
+            human::path(&place)
+        ))?;
+    }
+    session.close().await;
+    Ok(conclude(&RestoreStats { left_out: left_out + kept, ..stats }, context.screen))
+}

@@ -1,0 +1,60 @@
+//! The errands that give a file or folder to a friend, and receive one.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use anyhow::ensure;
+use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
+use potluck_proto::text::bare;
+
+use super::form::{Dialogue, Form};
+use crate::cli::backups::gifts::{FOR_GOOD, check_target, fetch, make};
+use crate::cli::files::restored::asides;
+use crate::human;
+use crate::machine::awake::StayAwake;
+use crate::os::NameBytes;
+use crate::session::home::expanded;
+
+pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
+    let session = page.session().await?;
+    ensure!(session.may_remove().is_ok(), "this computer may not give files away without your passphrase");
+    let members = Recipient::all(&session);
+    ensure!(!members.is_empty(), "only members who give space can receive gifts, and the club has no other yet");
+    let form = Form::new("Give to a friend", "Give it")
+        .say(format!("Your friend gets /{} as it is stored, and nothing else.", human::name(key)))
+        .say("The gift lasts 30 days, and works while this computer is off.")
+        .warn_if(true, FOR_GOOD);
+    let form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
+    let to = page.until(form, |answer| Ok(&members[answer.option]))?;
+    let (given, said) = make(page.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
+    session.close().await;
+    let mut form = Form::last("Send this to your friend").say_all(said);
+    form.letter = format!(
+        "I have files for you. In Potluck, choose Find files, then Receive a gift, and paste this:\n\n{}\n",
+        given.code
+    );
+    page.show(form)
+}
+
+pub(super) async fn receive(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let form = Form::new("Receive a gift", "Next").long_field_if(true, "Paste your friend’s message");
+    let code: GiftCode = page.until(form, |answer| Ok(answer.text.parse()?))?;
+    let session = page.session().await?;
+    let gift = Gift::open(&session, &code).await?;
+    let contents = format!("{}, {}", human::count(gift.files, "file"), human::size(gift.bytes));
+    let form = Form::new(format!("A gift from {}", gift.from), "Receive it")
+        .say(format!("{}: {contents}.", human::name(&gift.name)))
+        .say("Nothing is overwritten. If this is interrupted, paste the message again for the rest.")
+        .field("Into this folder", expanded(Path::new("~").join("Gifts")).display().to_string());
+    let target = page.until(form, |answer| {
+        let target = expanded(bare(&answer.text).into());
+        ensure!(target.is_absolute(), "type the folder’s whole path");
+        check_target(&target).map(|()| target)
+    })?;
+    let awake = StayAwake::begin();
+    let (stats, place) = fetch(page.context, &session, &gift, &target).await?;
+    drop(awake);
+    session.close().await;
+    let form = Form::last(if stats.left_out + stats.kept == 0 { "It is here" } else { "A part of it is missing" });
+    page.show(form.say(format!("{}{}: {}", human::count(stats.files, "file"), asides(&stats), human::path(&place))))
+}
