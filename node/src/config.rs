@@ -64,6 +64,8 @@ pub struct Config {
     pub port_mapping: bool,
     /// Whether to discover members on the local network.
     pub beacon: bool,
+    /// Whether to use BitTorrent's DHT. `None` follows the founder.
+    pub dht: Option<bool>,
     /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
     /// Bytes offered. For the default, see [`Config::capacity_on`].
@@ -142,6 +144,11 @@ pub struct Settings {
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed")]
     pub beacon: Option<Switch>,
+    /// Publish open machines' addresses on BitTorrent's DHT: "on" or "off". Default: as the founder's node, or off
+    #[arg(long, env = variable("POTLUCK_DHT"), value_name = "SWITCH")]
+    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    #[serde(deserialize_with = "values::parsed")]
+    pub dht: Option<Switch>,
     /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
     #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
     #[serde(deserialize_with = "values::parsed")]
@@ -282,6 +289,7 @@ impl Settings {
             advertise: None,
             port_mapping: Some(Switch::Off),
             beacon: Some(Switch::Off),
+            dht: None,
             http: Some(HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], HTTP_PORT)))),
             capacity: None,
             zone: None,
@@ -311,6 +319,7 @@ impl Settings {
             advertise: self.advertise.or(below.advertise),
             port_mapping: self.port_mapping.or(below.port_mapping),
             beacon: self.beacon.or(below.beacon),
+            dht: self.dht.or(below.dht),
             http: self.http.or(below.http),
             capacity: self.capacity.or(below.capacity),
             zone: self.zone.or(below.zone),
@@ -355,6 +364,7 @@ impl Settings {
             names,
             port_mapping: merged.port_mapping == Some(Switch::On),
             beacon: merged.beacon == Some(Switch::On),
+            dht: merged.dht.map(|switch| switch == Switch::On),
             http: match merged.http {
                 Some(HttpAddress::On(address)) => Some(address),
                 Some(HttpAddress::Off) | None => None,

@@ -1,6 +1,7 @@
-//! How other machines find and reach this one: its addresses, its router's port, and the beacon in its own network.
+//! How other machines find and reach this one: its addresses, its router's port, the local beacon and the DHT.
 
 pub(crate) mod beacon;
+pub(crate) mod dht;
 pub mod mapping;
 pub mod reach;
 #[doc(hidden)]

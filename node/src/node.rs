@@ -27,7 +27,7 @@ use crate::membership::swim::Swim;
 use crate::membership::{Membership, View, dismissals, exchange, handle, import, replacements};
 use crate::monitoring::page::NodePage;
 use crate::monitoring::{activity, http};
-use crate::network::{beacon, mapping, reach, rival};
+use crate::network::{beacon, dht, mapping, reach, rival};
 use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::shift;
@@ -198,6 +198,7 @@ impl Node {
         spawn(upkeep::compact(core.clone(), stopping.clone()).boxed());
         spawn(checkpoint::run(core.clone(), stopping.clone()).boxed());
         spawn(mapping::renew::run(core.clone(), stopping.clone()).boxed());
+        spawn(dht::run(core.clone(), stopping.clone()).boxed());
         if core.config.beacon {
             let (membership, swim, endpoint, rng) = parts();
             spawn(beacon::run(beacon::Beacon { membership, swim, endpoint }, rng, stopping.clone()).boxed());

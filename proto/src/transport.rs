@@ -20,6 +20,8 @@ mod calls;
 mod connection;
 mod counters;
 mod detour;
+#[doc(hidden)]
+pub mod dht;
 mod endpoint;
 mod error;
 mod executor;

@@ -57,6 +57,9 @@ pub struct Habits {
     /// It serves the recipients of gifts.
     #[doc(hidden)]
     pub serves_gifts: bool,
+    /// Its owner has switched the DHT on.
+    #[doc(hidden)]
+    pub uses_dht: bool,
     /// Its vote on the club's scheme.
     #[doc(hidden)]
     pub vote: Option<SchemeVote>,
@@ -122,7 +125,7 @@ impl Whereabouts {
         let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
         let flags =
             flags | u8::from(habits.helps) << 2 | u8::from(habits.takes_help) << 3 | u8::from(habits.delays) << 4;
-        let flags = flags | u8::from(habits.serves_gifts) << 5;
+        let flags = flags | u8::from(habits.serves_gifts) << 5 | u8::from(habits.uses_dht) << 6;
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
         self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
         // A later field needs all before it. An uptime above 100 is none.
@@ -169,6 +172,7 @@ impl SignedWhereabouts {
                 takes_help: flags & 8 != 0,
                 delays: flags & 16 != 0,
                 serves_gifts: flags & 32 != 0,
+                uses_dht: flags & 64 != 0,
                 vote: SchemeVote::decode(&mut decoder),
             },
             number,

@@ -155,13 +155,19 @@ const stories = {
     await screen("Friends must reach", "router");
     await page.getByLabel("No, I open").check();
     await go();
+    const hasDht = Boolean(process.env.POTLUCK_DHT_BOOTSTRAP);
+    if (hasDht) {
+      await screen("If your address changes", "dht");
+      assert(await page.getByLabel("No, keep them private").isChecked());
+      await go();
+    }
     await screen("The way in", "door");
     await page.getByLabel("Address", { exact: true }).fill(place);
     await go();
     await says(page, "sheet", place);
     console.log((await copiesPaper("Print this sheet", "sheet")).join(" "));
     console.log((await copiesPaper("Print the club’s key", "key")).join(" "));
-    await arrives(9);
+    await arrives(hasDht ? 10 : 9);
   },
   async joins([token, folder]) {
     await way("I have an invitation");

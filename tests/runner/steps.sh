@@ -29,7 +29,7 @@ step_shell() {
     local file first files=()
     command -v python3 >/dev/null || install_packages python3
     need_ruff
-    ruff check --no-cache tests/cases/{desktop,listeners,s3_model,unsynced,page/container}.py
+    ruff check --no-cache tests/cases/{desktop,dht,listeners,s3_model,unsynced,page/container}.py
     tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page}/*.sh
     while read -r file; do
         [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue
@@ -132,6 +132,7 @@ step_cases() {
     need_gateway_clients
     # Only root's cases use these.
     if [ "$(id -u)" -eq 0 ]; then
+        /usr/bin/python3 -c 'import libtorrent' 2>/dev/null || missing+=(python3-libtorrent)
         command -v setfattr >/dev/null || missing+=(attr)
         command -v bindfs >/dev/null || missing+=(bindfs)
         command -v mount.exfat-fuse >/dev/null || missing+=(exfat-fuse)

@@ -438,6 +438,8 @@ pub fn clean(program: &Path) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
         command.env_remove(name);
     }
+    // No test names a public node of the DHT.
+    command.env("POTLUCK_DHT_BOOTSTRAP", "");
     command
 }
 

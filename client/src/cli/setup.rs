@@ -114,6 +114,9 @@ pub(super) struct Setup {
     /// Ask the router to open a port for the node: on or off. Default: off
     #[arg(long, value_name = "SWITCH", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     port_mapping: Option<String>,
+    /// Publish the address on BitTorrent's DHT, so that the club is found after it changes: on or off
+    #[arg(long, value_name = "SWITCH", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    dht: Option<String>,
     /// The node's UDP address. Default: port 4701
     #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
@@ -234,12 +237,13 @@ fn passphrase_if_any(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Resu
 
 impl Setup {
     fn wishes(&self, options: &Options) -> Wishes {
-        let Self { name, advertise, port_mapping, listen, http, .. } = self;
+        let Self { name, advertise, port_mapping, dht, listen, http, .. } = self;
         let limit = &options.limit_upload.map(|limit| limit.to_string());
         let settings = [
             ("name", name),
             ("advertise", advertise),
             ("port-mapping", port_mapping),
+            ("dht", dht),
             ("listen", listen),
             ("http", http),
             ("limit-upload", limit),

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use potluck_engine::agent::{AgentFile, Journal, Settings, Told};
 use potluck_engine::nightly::{Profile, unattended};
 use potluck_proto::os::Termination;
+use potluck_proto::transport::dht::BOOTSTRAP_VARIABLE;
 
 use super::error::{MachineError, step};
 use super::job;
@@ -96,7 +97,7 @@ impl OwnAgent {
             log.set_len(0)?;
             // A service would have none of these. Above all, the agent must not keep a passphrase.
             std::env::vars_os()
-                .filter(|(name, _)| name.to_string_lossy().starts_with("POTLUCK_"))
+                .filter(|(name, _)| name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE)
                 .for_each(|(name, _)| _ = agent.env_remove(name));
             crate::os::detach(&mut agent).args(["agent", "--home"]).arg(&self.home);
             agent

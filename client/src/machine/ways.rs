@@ -345,6 +345,7 @@ fn choose<G: Guide>(
     let mut settings = wishes.settings.clone();
     settings.extend(answers.name.clone().map(|name| ("zone", name)));
     settings.extend(door::port_mapping(asker, join, wishes)?);
+    settings.extend(door::dht(asker, join, wishes)?);
     let (time, secrets) = (wishes.time, [&wishes.secrets[..], &skipped].concat());
     Ok(JoinOptions {
         space,

@@ -180,6 +180,7 @@ fn tell(core: &Core) {
     habits.uptime_percent = core.attendance.percent();
     (habits.helps, habits.takes_help, habits.delays) = (core.config.helper_budget > 0, true, true);
     habits.serves_gifts = true;
+    habits.uses_dht = core.config.dht == Some(true);
     if core.membership.tell_with(said, habits) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }

@@ -70,6 +70,24 @@ impl MemberTable {
         open.filter_map(|node| self.places(node).into_iter().next()).collect()
     }
 
+    /// Whether the club's open machines announce themselves on the DHT. The choice outlasts the founder's machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_founder_chosen_dht(&self) -> bool {
+        self.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
+    }
+
+    /// Whether any machine may be found there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uses_dht(&self) -> bool {
+        self.has_founder_chosen_dht() || self.electors().any(|node| self.has_chosen_dht(&node))
+    }
+
+    fn has_chosen_dht(&self, node: &NodeId) -> bool {
+        self.whereabouts(node).is_some_and(|said| said.habits.uses_dht)
+    }
+
     /// A node's short names, which outlast addresses, then its addresses by how many can use them.
     fn places(&self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();

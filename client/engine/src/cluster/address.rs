@@ -52,6 +52,11 @@ impl fmt::Display for NodeAddress {
 }
 
 impl NodeAddress {
+    /// Whichever member is at one of these places.
+    pub(crate) fn any_of(places: Vec<Address>) -> Self {
+        Self { key: None, places }
+    }
+
     /// Its names and addresses.
     #[must_use]
     pub fn places(&self) -> &[Address] {

@@ -4,7 +4,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
 use std::sync::Arc;
 
+use potluck_proto::human::Address;
 use potluck_proto::key::SecretKey;
+use potluck_proto::transport::dht::Dht;
 use potluck_proto::transport::{BindError, Endpoint, Executor, Gate, Limits, SMALLEST_PACKET};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -65,6 +67,21 @@ impl Environment {
             node: None,
             brief: false,
         })
+    }
+
+    /// Whether it may look on the DHT. A simulated world has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_dht(&self) -> bool {
+        self.seed.is_none() && Dht::is_allowed()
+    }
+
+    /// Where the DHT says that the cluster or the vault with this id is.
+    #[doc(hidden)]
+    pub async fn hints(&self, id: [u8; 32]) -> Vec<Address> {
+        let found = Box::pin(Dht::hints(id, (self.clock)())).await;
+        let found = found.inspect_err(|error| tracing::warn!(%error, "the club cannot be looked for"));
+        found.into_iter().flatten().map(Address::Numeric).collect()
     }
 
     pub(super) fn endpoint_limits(&self) -> Limits {

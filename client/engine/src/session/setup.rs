@@ -247,7 +247,9 @@ pub(super) async fn open_anyway(
     } else if session.inner.folder.knows_members_since(YOUNG) {
         session.inner.cluster.approach(session.vault_id());
     }
-    if let Err(error) = session.inner.cluster.connect().await {
+    if let Err(error) = session.inner.cluster.connect().await
+        && (error.revoked || Box::pin(session.connect_by_dht(env)).await.is_none())
+    {
         // The named node's error is more useful than a report of outdated addresses.
         return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
     }
@@ -373,6 +375,19 @@ impl Session {
             inner.cluster.members().add_shortcuts([shortcut]);
         }
         Ok(())
+    }
+
+    /// Connects through a member that the DHT names, if the club uses that.
+    async fn connect_by_dht(&self, env: &Environment) -> Option<()> {
+        if !env.has_dht() || !self.cluster().members().table().uses_dht() {
+            return None;
+        }
+        let hints = NodeAddress::any_of(env.hints(self.cluster_id().0).await);
+        // Only the address at which a member has proved its key is kept.
+        let found = join::find(&self.inner.endpoint, &hints).await.ok()?;
+        let proved = NodeAddress::from(Address::Numeric(*found.addresses.first()?)).of(found.node);
+        self.ask_named(&Environment { node: Some(proved), ..env.clone() }).await.ok()?;
+        self.cluster().connect().await.ok().map(drop)
     }
 
     pub(super) fn keep_members(&self) {

@@ -264,6 +264,7 @@ impl Guide for Terminal<'_> {
                                 and a port?";
                 answer.yes = prompt::yes(question, true)?;
             }
+            Question::Dht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nPublish them?"), false)?,
             Question::Door { forward, has_refused } => {
                 if trouble.is_none() {
                     eprintln!(

@@ -6,6 +6,7 @@ use potluck_node::cli::About;
 use potluck_node::network::route::{Family, how_to_forward, is_in_private_network, own_address};
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
+use potluck_proto::transport::dht::Dht;
 use potluck_proto::whereabouts::is_global;
 
 use super::Wishes;
@@ -42,6 +43,25 @@ pub(super) fn port_mapping<G: Guide>(
     let is_open = join.founds() && !has_said(wishes, &["advertise", "port-mapping", "listen"]) && is_behind_router();
     let agrees = is_open && asker.asks && asker.until(Question::Router, |answer| Ok(answer.yes))?;
     Ok(agrees.then(|| ("port-mapping", "on".into())))
+}
+
+const DHT_TERMS: &str = "Many homes get a new address now and then. The club's open machines can publish theirs in \
+    BitTorrent's public directory, the DHT. Your friends then find them again, and your 24 words alone find the club. \
+    Strangers see those addresses and roughly how many members there are, but no names or files. Anybody who has once \
+    found the club, or was invited, can follow the addresses.";
+
+/// The node's setting, if a founder with a network wants the club to be found through the DHT.
+pub(super) fn dht<G: Guide>(
+    asker: &Asker<'_, G>,
+    join: &Join<'_>,
+    wishes: &Wishes,
+) -> Result<Option<(&'static str, String)>, G::Error> {
+    let is_local =
+        |(flag, at): &(&str, String)| *flag == "listen" && at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
+    let could_serve = Dht::is_allowed() && own_address(Family::V4).is_some() && !wishes.settings.iter().any(is_local);
+    let is_open = asker.asks && join.founds() && could_serve && !has_said(wishes, &["dht"]);
+    let agrees = is_open && asker.until(Question::Dht { terms: DHT_TERMS }, |answer| Ok(answer.yes))?;
+    Ok(agrees.then(|| ("dht", "on".into())))
 }
 
 /// Gives a founder that is still alone an outside address.

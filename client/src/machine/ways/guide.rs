@@ -73,6 +73,8 @@ pub(crate) enum Question<'a> {
     Seen,
     /// Whether the router may be asked for a port: `yes`.
     Router,
+    /// Whether the club is to be announced on the DHT: `yes`.
+    Dht { terms: &'a str },
     /// The home's outside `address`, if any. `forward` says what to do in the router.
     Door { forward: &'a str, has_refused: bool },
 }

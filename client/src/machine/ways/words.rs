@@ -68,34 +68,65 @@ pub(super) async fn open<G: Guide>(
     let passphrase = need.map(|need| asker.guide.passphrase(need, &vault, false)).transpose()?.flatten();
     let words = || Question::Words { needs_address: known.is_none() && !vault.is_set_up() };
     let mut paper = asker.until(words(), paper)?;
-    let (session, state) = loop {
-        let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
-        let environment = Environment { node, ..host.environment.clone() };
-        let trouble =
-            match Box::pin(find(Host { environment: &environment, ..host }, &vault, &paper, &passphrase)).await {
-                Ok(Some(found)) => break found,
-                Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
-                Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
-                    let other = asker.after(Some(why.into()), words(), self::paper)?;
-                    paper = Paper { address: other.address.or(paper.address), ..other };
-                    continue;
-                }
-                Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
-                    Some(MachineError::Unreached(format!("no machine of your club answers ({last}). {WHERE_ELSE}")))
-                }
-                Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
-                Err(why) => return Err(MachineError::from(why).into()),
+    let (session, state) =
+        loop {
+            let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
+            let environment = Environment { node, ..host.environment.clone() };
+            let trouble =
+                match Box::pin(find_anywhere(Host { environment: &environment, ..host }, &vault, &paper, &passphrase))
+                    .await
+                {
+                    Ok(Some(found)) => break found,
+                    Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
+                    Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
+                        let other = asker.after(Some(why.into()), words(), self::paper)?;
+                        paper = Paper { address: other.address.or(paper.address), ..other };
+                        continue;
+                    }
+                    Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
+                        Some(MachineError::Unreached(format!("no machine of your club answers ({last}). {WHERE_ELSE}")))
+                    }
+                    Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => {
+                        Some(why.into())
+                    }
+                    Err(why) => return Err(MachineError::from(why).into()),
+                };
+            let may_repeat = environment.node.is_some() || paper.sheet.is_some() || environment.has_dht();
+            let read = |answer: &Answer| match address(answer)? {
+                None if !may_repeat => refuse("without an address, the club cannot be found"),
+                address => Ok(address),
             };
-        let may_repeat = environment.node.is_some() || paper.sheet.is_some();
-        let read = |answer: &Answer| match address(answer)? {
-            None if !may_repeat => refuse("without an address, the club cannot be found"),
-            address => Ok(address),
+            paper.address = asker.after(trouble, Question::Address, read)?.or(paper.address);
         };
-        paper.address = asker.after(trouble, Question::Address, read)?.or(paper.address);
-    };
     host.words.get_or_init(|| paper.secret.clone());
     vault.check_words(&paper.secret, session.now_ms()).map_err(MachineError::from)?;
     Ok((session, state, passphrase))
+}
+
+/// Like [`find`], but looks on the DHT if the known addresses lead nowhere. The words cannot tell whether their club
+/// uses it.
+async fn find_anywhere(
+    host: Host<'_>,
+    vault: &VaultFolder,
+    paper: &Paper,
+    passphrase: &Passphrase,
+) -> Result<Option<(Session, State)>, SessionError> {
+    let first = Box::pin(find(host, vault, paper, passphrase)).await;
+    let is_lost =
+        matches!(first, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)));
+    if !is_lost || !host.environment.has_dht() {
+        return first;
+    }
+    let hints = host.environment.hints(paper.secret.keys().vault().0);
+    // One at a time, since a stranger's club may answer sooner than the own one.
+    for hint in waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await {
+        let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };
+        match Box::pin(find(Host { environment, ..host }, vault, paper, passphrase)).await {
+            Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
+            found => return found,
+        }
+    }
+    first
 }
 
 /// `None` if there is no address to try.

@@ -82,7 +82,7 @@ function way() {
 /** @returns {Screen} */
 function words(/** @type {boolean} */ needsAddress) {
   const [label, typedWords] = field("The 24 words, in their order", make("textarea", { rows: 4, required: true }));
-  const [where, address] = field("An address from the sheet", make("input", { placeholder: "nas.example.org, or 203.0.113.7:4701" }));
+  const [where, address] = field("An address from the sheet, if it has one", make("input", { placeholder: "nas.example.org, or 203.0.113.7:4701" }));
   return {
     title: "Your recovery sheet",
     parts: [text("They prove that these backups are yours. They are not sent anywhere."), label, ...(needsAddress ? [where] : [])],
@@ -258,6 +258,7 @@ function screenOf(/** @type {Question} */ question) {
       ["I still have it, unharmed: go on backing it up", "It is lost or damaged: fetch its files"], question.is_likely);
     case "seen": return yesOrNo("Potluck has sent you a test notice", "Did you see it, at the edge of the screen?", ["Yes", "No"]);
     case "router": return yesOrNo("Friends must reach this machine", "May Potluck ask your router for its address and a port?", ["Yes", "No, I open the port myself"]);
+    case "dht": return yesOrNo("If your address changes", question.terms, ["Publish the addresses", "No, keep them private"], false);
     case "door": return {
       title: "The way in from other houses",
       parts: [

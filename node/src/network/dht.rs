@@ -1,0 +1,135 @@
+//! Announces an open node on the DHT, and looks there for the others while this node reaches no open one.
+//!
+//! Nothing is sent unless a person has switched `dht` on: the founder for the whole club, or anybody for an own node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use potluck_proto::id::NodeId;
+use potluck_proto::transport::dht::{Dht, DhtError};
+use potluck_proto::whereabouts::{is_global, is_global_ipv4};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::core::Core;
+use crate::membership::{View, exchange};
+
+/// Time between two looks at the members.
+const TICK: Duration = Duration::from_secs(5);
+
+/// Time between two announcements. Nodes of the DHT forget one after 30 minutes or more.
+const INTERVAL: Duration = Duration::from_secs(20 * 60);
+
+/// While a node is cut off, its pauses double up to these. Together they stay below a quarter of an hour.
+const LONGEST_ANNOUNCING_PAUSE: Duration = Duration::from_secs(8 * 60);
+const LONGEST_SEARCHING_PAUSE: Duration = Duration::from_secs(4 * 60);
+
+/// Most vaults that are announced, and most at once.
+const VAULTS: usize = 256;
+const AT_ONCE: usize = 8;
+
+/// Runs until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    if core.config.dht == Some(false) || core.endpoint.local_address().ip().is_loopback() || !Dht::is_allowed() {
+        return;
+    }
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = keep_announcing(&core) => {}
+        () = keep_searching(&core) => {}
+    }
+}
+
+async fn keep_announcing(core: &Core) {
+    let mut last: Option<(Instant, Announcement)> = None;
+    let mut pause = TICK;
+    let mut has_failed = false;
+    loop {
+        sleep(TICK).await;
+        let view = core.membership.view();
+        let Some(announcement) = Announcement::of(core, &view) else { continue };
+        // A node behind a router cannot see its address change. It only notices that nobody comes in any more.
+        let is_outside = |node: NodeId| core.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
+        let is_urgent = has_failed || !view.others_up().any(is_outside);
+        if !is_urgent {
+            pause = TICK;
+        }
+        let lasts = if is_urgent { pause } else { INTERVAL };
+        if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lasts) {
+            continue;
+        }
+        let made = announcement.make(core).await;
+        match &made {
+            Ok(()) if has_failed || last.is_none() => tracing::info!(port = announcement.port, "announced on the DHT"),
+            Err(error) if !has_failed => tracing::warn!(%error, "this node is not announced: will retry"),
+            _ => {}
+        }
+        has_failed = made.is_err();
+        last = Some((Instant::now(), announcement));
+        pause = LONGEST_ANNOUNCING_PAUSE.min(2 * pause);
+    }
+}
+
+#[derive(PartialEq)]
+struct Announcement {
+    /// The cluster's and its vaults'.
+    ids: Vec<[u8; 32]>,
+    port: u16,
+    /// The DHT sees the address for itself, but a change here calls for a new announcement.
+    addresses: Vec<std::net::SocketAddr>,
+}
+
+impl Announcement {
+    /// `None` if this node is not to be announced.
+    fn of(core: &Core, view: &View) -> Option<Self> {
+        // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
+        let way = view.table.way(&view.me);
+        let is_chosen = core.config.dht.unwrap_or_else(|| way.is_open() && view.table.has_founder_chosen_dht());
+        if !is_chosen || way.is_hidden() || core.left() {
+            return None;
+        }
+        let addresses = Vec::from_iter(view.peer(&view.me)?.addresses.into_iter().filter(|at| is_global_ipv4(at.ip())));
+        // A port that was chosen or mapped is the open one, whatever the node listens on.
+        let listening = core.endpoint.local_address().port();
+        let mut ports = core.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
+        let port = ports.find(|port| *port != listening).unwrap_or(listening);
+        let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.ends(vault));
+        let ids = [view.table.cluster().0].into_iter().chain(vaults.take(VAULTS).map(|vault| vault.0)).collect();
+        Some(Self { ids, port, addresses })
+    }
+
+    async fn make(&self, core: &Core) -> Result<(), DhtError> {
+        let dht = Dht::enter().await?;
+        let each = Vec::from_iter(self.ids.iter().map(|id| dht.announce(id, self.port, (core.clock)())));
+        stream::iter(each).buffer_unordered(AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
+    }
+}
+
+async fn keep_searching(core: &Core) {
+    let mut pause = TICK;
+    loop {
+        sleep(pause).await;
+        let view = core.membership.view();
+        if !view.table.uses_dht() || !is_stranded(&view) {
+            pause = TICK;
+            continue;
+        }
+        pause = LONGEST_SEARCHING_PAUSE.min(2 * pause);
+        match Dht::hints(view.table.cluster().0, (core.clock)()).await {
+            Ok(hints) => match exchange::at(&core.membership, &core.swim, &core.endpoint, &hints).await {
+                Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
+                Err(error) => tracing::debug!(?hints, %error, "no member answers where the DHT says"),
+            },
+            Err(error) => tracing::debug!(%error, "the other members cannot be looked for"),
+        }
+    }
+}
+
+/// Whether other members may be open, and none of those is up. Two machines in one house still reach each other then.
+fn is_stranded(view: &View) -> bool {
+    let open =
+        Vec::from_iter(view.table.electors().filter(|node| *node != view.me && !view.table.way(node).is_hidden()));
+    !open.is_empty() && !open.iter().any(|node| view.is_up(node))
+}
