@@ -119,6 +119,13 @@ impl Cluster {
         self.calls.members()
     }
 
+    /// Sends a request to a few of the connected nodes, in the background.
+    pub(crate) fn tell_some(&self, request: &wire::request::Kind, deadline: Duration) {
+        for node in self.reached().into_iter().filter(|node| self.calls.is_connected(node)) {
+            self.calls.report(node, request.clone(), deadline);
+        }
+    }
+
     /// From now on, it asks for shards as the recipient of a gift, who may read those of other vaults.
     pub(crate) fn read_gifts(&self) {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);

@@ -106,7 +106,7 @@ impl Prometheus {
         let began = Instant::now();
         while prometheus.query("up", None).is_err() {
             let is_starting = group.leader.try_wait()?.is_none() && began.elapsed() < START_DEADLINE;
-            ensure!(is_starting, "Prometheus has not started. Does another dashboard run? {} says why", log.display());
+            ensure!(is_starting, "Prometheus has not started. {} says why", log.display());
             tokio::time::sleep(START_LOOK).await;
         }
         Ok((prometheus, group))
@@ -127,6 +127,6 @@ impl Prometheus {
             let mut answer: Value = serde_json::from_slice(&answer.body_mut().read_to_vec()?)?;
             answer.pointer_mut("/data/result").map(Value::take).filter(Value::is_array).context("it has sent no series")
         };
-        ask().context("Prometheus gives no answer")
+        ask().context("no Prometheus answers at that address")
     }
 }

@@ -38,6 +38,7 @@ impl Core {
         if call.brief && !is_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
         }
+        let last_backups = if is_node { self.last_backups().await } else { Vec::new() };
         let mut progress = self.repair.progress.subscribe();
         let last = progress.borrow().clone();
         let pass = async {
@@ -52,7 +53,7 @@ impl Core {
         let _ = join(counting::renew(self, for_count), tokio::time::timeout(for_pass, pass)).await;
         // A commit may have come while the pass ran.
         counting::settle(self, for_count.saturating_sub(began.elapsed())).await;
-        let mut status = wire::StatusReply { books: self.books(), ..self.status() };
+        let mut status = wire::StatusReply { books: self.books(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
         }
@@ -157,6 +158,7 @@ impl Core {
             roll_call: Some(roll_call),
             count: Some(count),
             stalls: self.heads.stalls(),
+            last_backups: Vec::new(),
             vaults: Vec::new(),
             books: None,
             governs: self.identity.cluster_key.is_some(),

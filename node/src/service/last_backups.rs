@@ -2,10 +2,10 @@
 //!
 //! Layout: FORMAT.md, "Last backups".
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::durable;
@@ -19,6 +19,9 @@ const FOLDER: &str = "backups";
 
 /// Most vaults in one answer.
 const VAULTS: usize = 256;
+
+/// How long a status waits for the files.
+const STATUS_PATIENCE: Duration = Duration::from_millis(300);
 
 /// Times are milliseconds since 1970.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -46,12 +49,21 @@ fn note(folder: &Path, vault: &VaultId, call: &wire::LastBackups, now_ms: u64) -
 }
 
 impl Core {
-    /// When each vault's last backup was made, in milliseconds since 1970. This reads files.
-    pub(crate) fn last_backups_ms(&self) -> BTreeMap<VaultId, u64> {
+    /// When each vault's last backup was made. Nothing if the disk is slow.
+    pub(crate) async fn last_backups(&self) -> Vec<wire::LastBackup> {
         let folder = self.identity.folder.join(FOLDER);
-        let made = |vault| Some((vault, read(&folder, &vault)?.made_ms));
-        self.membership.view().table.vaults().map(|cert| cert.vault()).filter_map(made).collect()
+        let vaults = Vec::from_iter(self.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
+        let all = self.executor.run(move || read_all(&folder, vaults));
+        tokio::time::timeout(STATUS_PATIENCE, all).await.ok().and_then(Result::ok).unwrap_or_default()
     }
+}
+
+fn read_all(folder: &Path, vaults: Vec<VaultId>) -> Vec<wire::LastBackup> {
+    let last = |vault: VaultId| {
+        let Told { made_ms, tells_club, told_ms } = read(folder, &vault)?;
+        Some(wire::LastBackup { vault: Bytes::copy_from_slice(vault.as_bytes()), made_ms, tells_club, told_ms })
+    };
+    vaults.into_iter().filter_map(last).collect()
 }
 
 /// Takes the word of a device that `may_tell`, and lists all vaults.
@@ -66,11 +78,7 @@ pub(super) async fn answer(
         if may_tell && let Err(error) = note(&folder, &own, &call, now_ms) {
             tracing::warn!(%error, "the time of a vault's last backup cannot be saved");
         }
-        let last = |vault: VaultId| {
-            let Told { made_ms, tells_club, told_ms } = read(&folder, &vault)?;
-            Some(wire::LastBackup { vault: Bytes::copy_from_slice(vault.as_bytes()), made_ms, tells_club, told_ms })
-        };
-        vaults.into_iter().filter_map(last).collect()
+        read_all(&folder, vaults)
     });
     all.await
         .map(|all| wire::LastBackupsReply { all })

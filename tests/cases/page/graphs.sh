@@ -16,6 +16,11 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
     done
     for n in {1..5}; do eventually sees "$n" 5; done
     potluck node vaults assign --data node1 "$(potluck vault status | awk '$1 == "id" { print $2 }')" attic
+    # The node that is scraped sleeps through the first backup.
+    stop 1
+    potluck backup f
+    start 1 --name attic --http "$loopback:4821"
+    eventually eval "curl -s $loopback:4821/metrics/cluster | grep -E 'backup_time_seconds.* [1-9][0-9]{9}'"
     ends 1 env PATH=/nowhere "$(command -v potluck)" dashboard --data node1
     says 'install prometheus'
     potluck dashboard --data node1 >address 2>said &
@@ -26,6 +31,8 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
     done
     eventually grep alerts said
     url=$(<address) source=$(grep -oP 'http\S+(?=/alerts)' said)
+    ends 1 potluck dashboard --data node1
+    says 'runs already'
     ends 22 curl -sf -H 'Host: node.test' "${url}panels/900"
     ends 22 curl -sf -X POST "${url}kill"
 

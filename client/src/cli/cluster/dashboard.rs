@@ -1,7 +1,8 @@
 //! `potluck dashboard`: graphs of this machine's cluster, until Ctrl-C.
 
+use std::fs::{File, TryLockError};
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -21,6 +22,9 @@ use crate::machine::node::OwnNode;
 /// A node may take eight seconds to ask the others.
 const INTERVAL: Duration = Duration::from_secs(10);
 
+const NO_METRICS: &str = "this computer has no node, or its 'http' is off. Run this on a machine that gives space, or \
+                          name a Prometheus that scrapes one with --prometheus URL";
+
 #[derive(Debug, Args)]
 pub(crate) struct DashboardOptions {
     /// Use the Prometheus at this address, instead of starting one
@@ -37,8 +41,9 @@ pub(crate) struct DashboardOptions {
 fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(String, Option<PathBuf>)> {
     let node = OwnNode::find(host(context), data)?;
     let Some(about) = node.about()? else {
-        let vault =
-            context.folder().ok().context(Usage("no node is set up here: name its folder with --data".into()))?;
+        let vault = context.folder().ok().context(Usage(
+            "no node is set up here: 'potluck join' does that, and --data names the folder of another".into(),
+        ))?;
         return Ok((vault.profile()?.cluster.short(), None));
     };
     let written = about.http.map(|mut page| {
@@ -51,13 +56,25 @@ fn configure(context: &Context<'_>, data: Option<PathBuf>) -> anyhow::Result<(St
     Ok((about.cluster.parse::<ClusterId>()?.short(), written.transpose()?))
 }
 
+/// Debian's Prometheus does not lock its data.
+fn lock(configuration: &Path) -> anyhow::Result<File> {
+    let file = File::create(configuration.with_file_name("lock"))?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            bail!("a dashboard runs already: use the address that it has printed, or end it")
+        }
+        locked => Ok(locked.map(|()| file)?),
+    }
+}
+
 async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let (cluster, configuration) = configure(context, args.data)?;
+    let _lock = configuration.as_deref().filter(|_| args.prometheus.is_none()).map(lock).transpose()?;
     let (prometheus, child) = match (args.prometheus, &configuration) {
         (Some(address), _) => (Prometheus::at(&address), None),
         (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
-        (None, None) => bail!(Usage("no node here serves metrics: set its 'http', or give --prometheus URL".into())),
+        (None, None) => bail!(Usage(NO_METRICS.into())),
     };
     let known = prometheus.query(&format!("potluck_cluster_majority{{cluster=\"{cluster}\"}}"), None)?;
     if child.is_none() && known[0].is_null() {

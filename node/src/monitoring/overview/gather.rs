@@ -107,12 +107,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
                 continue;
             }
             let (view, at) = (core.membership.view(), Instant::now());
-            let read = timeout(PAUSE, core.blocking(|core| core.last_backups_ms()));
-            let (replies, read) = tokio::join!(ask_all(&core, &view), read);
-            // On a slow disk, the times of the last round must do.
-            if let Ok(Ok(backed_up_ms)) = read {
-                memory.backed_up_ms = backed_up_ms;
-            }
+            let replies = ask_all(&core, &view).await;
+            memory.hear_of_backups(&view, &replies, (core.clock)());
             core.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
             sleep_until(at + PAUSE).await;
         }
@@ -125,6 +121,18 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 impl Memory {
+    /// Any one node may have been off when a device told of its backup.
+    fn hear_of_backups(&mut self, view: &View, replies: &[(NodeId, StatusReply)], now_ms: u64) {
+        for last in replies.iter().flat_map(|(_, status)| &status.last_backups) {
+            // A time in the future would count as new in every round.
+            let vault = VaultId::from_slice(&last.vault).filter(|it| view.table.vault(it).is_some());
+            if let Some(vault) = vault.filter(|_| last.made_ms <= now_ms) {
+                let known = self.backed_up_ms.entry(vault).or_default();
+                *known = last.made_ms.max(*known);
+            }
+        }
+    }
+
     fn judge(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> Gathered {
         for (node, status) in replies {
             self.narrowest.remove(node);

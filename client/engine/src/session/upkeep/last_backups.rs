@@ -11,11 +11,21 @@ use crate::session::{Choices, Session};
 const DEADLINE: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Tells that time, if it is known. Returns what each node that answers knows of all vaults.
-    pub(crate) async fn exchange_last_backups(&self, made_ms: Option<u64>) -> Vec<wire::LastBackup> {
+    /// Tells some nodes that a backup has just been completed. It waits for none.
+    #[doc(hidden)]
+    pub fn tell_of_backup(&self) {
+        self.cluster().tell_some(&self.last_backups_call(Some(self.now_ms())), DEADLINE);
+    }
+
+    fn last_backups_call(&self, made_ms: Option<u64>) -> request::Kind {
         let (vault, tells_club) =
             (Bytes::copy_from_slice(self.vault_id().as_bytes()), Choices::of(self.folder()).tells_club);
-        let call = request::Kind::LastBackups(wire::LastBackups { vault, made_ms: made_ms.unwrap_or(0), tells_club });
+        request::Kind::LastBackups(wire::LastBackups { vault, made_ms: made_ms.unwrap_or(0), tells_club })
+    }
+
+    /// Tells that time, if it is known. Returns what each node that answers knows of all vaults.
+    pub(crate) async fn exchange_last_backups(&self, made_ms: Option<u64>) -> Vec<wire::LastBackup> {
+        let call = self.last_backups_call(made_ms);
         let all = |(_, reply)| if let reply::Kind::LastBackups(reply) = reply { reply.all } else { Vec::new() };
         self.cluster().ask_holders(call, DEADLINE).await.into_iter().flat_map(all).collect()
     }
