@@ -133,11 +133,14 @@ case_a_phone_can_trust_the_authority_and_need_not_again() {
     serve --tls --tls-name 192.168.7.7
     cmp installed.crt "$trusted"
     gets 207 PROPFIND https://192.168.7.7:4852/ --connect-to "::$loopback:"
-    # Whoever steals its key cannot pose as the bank.
+    # Whoever steals its key cannot pose as the bank, even to a client that ignores a root's limits.
+    cp keys/default/gateway-authority.key stolen
+    [ "$(openssl pkey -in stolen -pubout)" != "$(openssl x509 -in "$trusted" -noout -pubkey)" ]
+    openssl x509 -in stolen -noout -ext nameConstraints | grep DNS:localhost
     for name in DNS:localhost:0 DNS:bank.invalid:2 DNS:bank.localhost:2 IP:203.0.113.1:2; do
         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout forged.key -out forged.crt \
-            -subj '/CN=a b' -addext "subjectAltName=${name%:*}" -CA "$trusted" -CAkey keys/default/gateway-authority.key
-        ends "${name##*:}" openssl verify -CAfile "$trusted" forged.crt
+            -subj '/CN=a b' -addext "subjectAltName=${name%:*}" -CA stolen -CAkey stolen
+        ends "${name##*:}" openssl verify -CAfile "$trusted" -untrusted stolen forged.crt
     done
     # A gateway that runs on renews its own certificate.
     crash

@@ -1,6 +1,8 @@
 //! A small authority that vouches only for the gateway's names and for private addresses. Files: FORMAT.md, "Gateways".
 //!
 //! Every client must be told of a new authority, so one stays for as long as it covers the names that are asked for.
+//! Java ignores the limits in a certificate that it trusts. So the key that is kept is an intermediate's, and the
+//! root's key is never stored.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -73,6 +75,8 @@ struct Kept {
     names: Names,
     since: Option<u64>,
     key: KeyPair,
+    /// An authority's certificate from the root, in PEM. It is empty for one of 0.4, which is a root itself.
+    intermediate: String,
 }
 
 impl Kept {
@@ -83,17 +87,18 @@ impl Kept {
             let text = String::from_utf8(text).ok()?;
             let names = text.lines().next()?.strip_prefix(NAMES)?.split_whitespace().map(String::from).collect();
             let since = text.lines().nth(1)?.strip_prefix(SINCE).and_then(|time| time.parse().ok());
-            Some(Self { names, since, key: KeyPair::from_pem(&text).ok()? })
+            let (key, intermediate) = text.split_at(text.find("-----BEGIN CERTIFICATE").unwrap_or(text.len()));
+            Some(Self { names, since, key: KeyPair::from_pem(key).ok()?, intermediate: intermediate.into() })
         }))
     }
 
     /// The key comes last: until then, the next start begins again.
-    fn write(&self, file: &Path, certificate: &Path, signed: &rcgen::Certificate) -> Result<(), SetupError> {
+    fn write(&self, file: &Path, certificate: &Path, pem: &str) -> Result<(), SetupError> {
         durable::replace(file, b"").map_err(at(file))?;
-        durable::publish(certificate, signed.pem().as_bytes()).map_err(at(certificate))?;
+        durable::publish(certificate, pem.as_bytes()).map_err(at(certificate))?;
         let names = Vec::from_iter(self.names.iter().cloned()).join(" ");
         let since = self.since.map(|since| format!("{SINCE}{since}\n")).unwrap_or_default();
-        let text = format!("{NAMES} {names}\n{since}{}", self.key.serialize_pem());
+        let text = format!("{NAMES} {names}\n{since}{}{}", self.key.serialize_pem(), self.intermediate);
         durable::replace(file, text.as_bytes()).map_err(at(file))
     }
 }
@@ -130,25 +135,31 @@ impl Authority {
             Some(own) => own,
             None => {
                 names.extend(self.usual.iter().cloned());
-                let own = Kept { names: names.clone(), since: None, key: KeyPair::generate().map_err(at(&own_key))? };
+                let (own, root) = new_authority(&names).map_err(at(&trusted))?;
                 // The old certificate must not outlive its authority.
                 durable::replace(&key, b"").map_err(at(&key))?;
-                own.write(&own_key, &trusted, &terms(&own).self_signed(&own.key).map_err(at(&trusted))?)?;
+                own.write(&own_key, &trusted, &root.pem())?;
                 own
             }
         };
         names.extend(own.names.iter().cloned());
         // A client's clock may be behind.
         let since = now().saturating_sub(2 * DAY);
-        let new = Kept { names, since: Some(since), key: KeyPair::generate().map_err(at(&key))? };
+        let new = Kept {
+            names,
+            since: Some(since),
+            key: KeyPair::generate().map_err(at(&key))?,
+            intermediate: String::new(),
+        };
         let mut about = CertificateParams::new(Vec::from_iter(new.names.iter().cloned())).map_err(at(&chain))?;
         about.distinguished_name.push(DnType::CommonName, "Potluck gateway");
         about.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         about.use_authority_key_identifier_extension = true;
         about.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(since);
         about.not_after = about.not_before + Duration::from_secs(LIFE);
-        let signed = about.signed_by(&new.key, &Issuer::new(terms(&own), &own.key)).map_err(at(&chain))?;
-        new.write(&key, &chain, &signed)?;
+        let signed =
+            about.signed_by(&new.key, &Issuer::new(terms(&own.names, &own.key), &own.key)).map_err(at(&chain))?;
+        new.write(&key, &chain, &(signed.pem() + &own.intermediate))?;
         Ok(Issued { chain, key, names: new.names, since: new.since, is_trust_new })
     }
 }
@@ -166,23 +177,35 @@ fn is_private(name: &str) -> bool {
     })
 }
 
+/// An intermediate, and the root that has signed it.
+fn new_authority(names: &Names) -> Result<(Kept, rcgen::Certificate), rcgen::Error> {
+    let root_key = KeyPair::generate()?;
+    let mut root = terms(names, &root_key);
+    root.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+    let key = KeyPair::generate()?;
+    let mut own = terms(names, &key);
+    own.use_authority_key_identifier_extension = true;
+    let intermediate = own.signed_by(&key, &Issuer::from_params(&root, &root_key))?.pem();
+    Ok((Kept { names: names.clone(), since: None, key, intermediate }, root.self_signed(&root_key)?))
+}
+
 /// What the authority's certificate says.
-fn terms(own: &Kept) -> CertificateParams {
+fn terms(names: &Names, key: &KeyPair) -> CertificateParams {
     let mut terms = CertificateParams::default();
-    let tag = hex(&blake3::hash(own.key.public_key_raw()).as_bytes()[..4]);
+    let tag = hex(&blake3::hash(key.public_key_raw()).as_bytes()[..4]);
     terms.distinguished_name.push(DnType::CommonName, format!("Potluck gateway authority {tag}"));
     (terms.is_ca, terms.key_usages) = (IsCa::Ca(BasicConstraints::Constrained(0)), vec![KeyUsagePurpose::KeyCertSign]);
     terms.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     let mut limits = NameConstraints { permitted_subtrees: Vec::new(), excluded_subtrees: Vec::new() };
     limits.permitted_subtrees.extend(PRIVATE.iter().flat_map(|range| range.parse().map(GeneralSubtree::IpAddress)));
-    for name in own.names.iter().filter(|name| !is_private(name)) {
+    for name in names.iter().filter(|name| !is_private(name)) {
         limits.permitted_subtrees.push(match name.parse::<IpAddr>() {
             Ok(ip) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, if ip.is_ipv4() { 32 } else { 128 })),
             Err(_) => GeneralSubtree::DnsName(name.clone()),
         });
         // A name covers all below it, and a machine may be called "dev", as the ending of public names is.
         let below = format!(".{}", name.to_lowercase());
-        if !name.contains(['.', ':']) && !own.names.iter().any(|other| other.to_lowercase().ends_with(&below)) {
+        if !name.contains(['.', ':']) && !names.iter().any(|other| other.to_lowercase().ends_with(&below)) {
             limits.excluded_subtrees.push(GeneralSubtree::DnsName(below));
         }
     }
