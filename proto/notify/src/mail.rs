@@ -10,13 +10,22 @@ use potluck_proto::notice::{Notice, Targets};
 
 use crate::server::{Security, Server};
 
-/// What to do about an error that has these words.
-const ADVICE: [(&str, &str); 4] = [
+/// What to do about an error that has these words. The first that fits counts.
+const ADVICE: [(&str, &str); 7] = [
+    ("Application-specific password required", GMAIL),
+    ("Username and Password not accepted", GMAIL),
+    ("5.7.139", OUTLOOK),
     ("(530)", "the server wants a user and a password"),
     ("(535)", "the server refuses the user or the password"),
     ("STARTTLS is not supported", "that port has no TLS: try 587 or 465"),
     ("invalid peer certificate", "this system does not trust the server's certificate for that name"),
 ];
+
+const GMAIL: &str = "Gmail wants an app password, not your usual one: switch on 2-Step Verification in your Google \
+                     account, and make one there";
+
+const OUTLOOK: &str = "Outlook refuses this login. Try an app password. Many of its accounts take no password at all \
+                       from other programs: then send through another provider";
 
 pub(crate) fn check(targets: &Targets) -> Result<(), String> {
     envelope(targets).and(targets.smtp.parse::<Server>()).map(drop)
@@ -29,11 +38,12 @@ pub(crate) fn send(targets: &Targets, notice: &Notice) -> Result<(), String> {
     let letter = letter.subject(&notice.title).message_id(Some(id)).header(ContentType::TEXT_PLAIN);
     let letter = letter.body(notice.text.clone()).map_err(|error| error.to_string())?;
     let sent = transport(targets.smtp.parse()?, domain).and_then(|server| server.send(&letter));
-    sent.map(drop).map_err(|error| {
-        let said = error.to_string();
-        let advice = ADVICE.iter().find(|(sign, _)| said.contains(sign));
-        advice.map_or_else(|| said.clone(), |(_, advice)| format!("{advice} ({said})"))
-    })
+    sent.map(drop).map_err(|error| with_advice(&error.to_string()))
+}
+
+fn with_advice(said: &str) -> String {
+    let advice = ADVICE.iter().find(|(sign, _)| said.contains(sign));
+    advice.map_or_else(|| said.into(), |(_, advice)| format!("{advice} ({said})"))
 }
 
 fn mailbox(text: &str) -> Result<Mailbox, String> {
@@ -65,4 +75,21 @@ fn transport(server: Server, domain: String) -> Result<SmtpTransport, lettre::tr
     }
     let greeting = ClientId::Domain(server.greeting.unwrap_or(domain));
     Ok(transport.hello_name(greeting).timeout(Some(crate::DEADLINE)).build())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_large_providers_get_advice_of_their_own() {
+        for (said, advice) in [
+            ("(534): 5.7.9 Application-specific password required.", GMAIL),
+            ("(535): 5.7.8 Username and Password not accepted.", GMAIL),
+            ("(535): 5.7.139 Authentication unsuccessful, basic authentication is disabled.", OUTLOOK),
+            ("(535): 5.7.8 Authentication failed", "the server refuses"),
+        ] {
+            assert!(with_advice(said).starts_with(advice), "{said}");
+        }
+    }
 }
