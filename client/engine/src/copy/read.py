@@ -1,5 +1,6 @@
 """Gets the files of a Potluck vault back with its 24 words, and without Potluck.
 
+    python3 -m venv ~/reader && . ~/reader/bin/activate
     python3 -m pip install blake3 cryptography mnemonic zstandard
     python3 read.py snapshots
     python3 read.py ls [SNAPSHOT]
@@ -47,7 +48,7 @@ try:
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
     from mnemonic import Mnemonic
 except ImportError as missing:
-    sys.exit(f"read.py: {missing}. Run: python3 -m pip install blake3 cryptography mnemonic zstandard")
+    sys.exit(f"read.py: {missing}. In a venv, run: python3 -m pip install blake3 cryptography mnemonic zstandard")
 
 KIND, SIZE, MODE, MODIFIED, INLINE, CHUNKS, LIST, OWNER, SPARSE, SNAPSHOT = 1, 2, 3, 4, 5, 6, 7, 8, 14, 16  # tags
 FILE, FOLDER, LINK, HALF_SENT = b"\1", b"\2", b"\3", b"\x09"  # kinds of entries
