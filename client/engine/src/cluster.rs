@@ -33,6 +33,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire;
@@ -119,11 +120,12 @@ impl Cluster {
         self.calls.members()
     }
 
-    /// Sends a request to a few of the connected nodes, in the background.
-    pub(crate) fn tell_some(&self, request: &wire::request::Kind, deadline: Duration) {
-        for node in self.reached().into_iter().filter(|node| self.calls.is_connected(node)) {
-            self.calls.report(node, request.clone(), deadline);
-        }
+    /// Sends a request to the connected nodes, and waits for the quicker half.
+    pub(crate) async fn tell_some(&self, request: &wire::request::Kind, deadline: Duration) {
+        let nodes = Vec::from_iter(self.reached().into_iter().filter(|node| self.calls.is_connected(node)));
+        let calls =
+            FuturesUnordered::from_iter(nodes.iter().map(|node| self.calls.ask(*node, request.clone(), deadline)));
+        calls.take(nodes.len().div_ceil(2)).count().await;
     }
 
     /// From now on, it asks for shards as the recipient of a gift, who may read those of other vaults.

@@ -289,7 +289,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
     if done.complete {
-        session.tell_of_backup();
+        session.tell_of_backup().await;
     }
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;

@@ -11,10 +11,10 @@ use crate::session::{Choices, Session};
 const DEADLINE: Duration = Duration::from_secs(2);
 
 impl Session {
-    /// Tells some nodes that a backup has just been completed. It waits for none.
+    /// Tells some nodes that a backup has just been completed.
     #[doc(hidden)]
-    pub fn tell_of_backup(&self) {
-        self.cluster().tell_some(&self.last_backups_call(Some(self.now_ms())), DEADLINE);
+    pub async fn tell_of_backup(&self) {
+        self.cluster().tell_some(&self.last_backups_call(Some(self.now_ms())), DEADLINE).await;
     }
 
     fn last_backups_call(&self, made_ms: Option<u64>) -> request::Kind {
