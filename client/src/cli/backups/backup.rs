@@ -288,7 +288,8 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
     drop(console);
-    if done.complete {
+    // One with a date of its own, such as an import, does not show that backups go on.
+    if done.complete && args.time.is_none() {
         session.tell_of_backup().await;
     }
     context.tell_conflicts(&done.committed.conflicts);
