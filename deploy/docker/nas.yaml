@@ -1,4 +1,4 @@
-# A NAS as a full member: it gives space, and backs its own folders up. See client/manual/nas.md.
+# A NAS as a full member: it gives space, and backs its own folders up. See client/manual/getting-started/nas.md.
 name: potluck-nas
 
 x-both: &both

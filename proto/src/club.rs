@@ -1,4 +1,4 @@
-//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/club.md.
+//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/club.md.
 //!
 //! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that harms
 //! nobody (`moves`). `change` foresees a change by the same rules. All of it is pure, and shares' arithmetic is the

@@ -1,4 +1,4 @@
-//! You may take what you bring: how much each member may store. Rules and reasons: client/manual/shares.md.
+//! You may take what you bring: how much each member may store. Rules and reasons: client/manual/every-day/shares.md.
 //!
 //! A pure function of the member table and the nodes' *books*, which say what each vault takes there and how well each
 //! member's machines have served. Devices, nodes and the page all use it, so no key and no founder is needed. All

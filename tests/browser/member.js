@@ -273,7 +273,7 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
 });
 
 test("every kind of problem is shown as text, with a button", async () => {
-  const manual = fs.readFileSync(new URL("../../client/manual/problems.md", import.meta.url), "utf8");
+  const manual = fs.readFileSync(new URL("../../client/manual/reference/problems.md", import.meta.url), "utf8");
   const kinds = [...new Set(manual.match(/(?<=^\| `)[a-z-]+/gm))];
   const remedy = (action) => ({ action, label: "Mend it", line: "potluck check", command: ["check"] });
   const problems = kinds.map((kind, at) => ({ text: kind, summary: [`<b>${kind}.`, ""], subject: "", advice: "", remedy: remedy(at % 2 ? "back-up" : "check") }));

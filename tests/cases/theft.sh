@@ -1,4 +1,4 @@
-# Locked machines, the history, and the way back after a theft: the sentences of client/manual/theft.md.
+# Locked machines, the history, and the way back after a theft: the sentences of client/manual/bad-days/theft.md.
 # shellcheck shell=bash disable=SC2154,SC2317 # tests/cases/run sets the variables and calls the cases.
 
 # These nodes leave the case's process group.

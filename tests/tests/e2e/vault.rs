@@ -334,7 +334,7 @@ fn a_full_disk_leaves_the_shards_to_others() {
 
 #[test]
 fn the_walk_through_of_the_manual_works() {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/manual/by-hand.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/manual/advanced/by-hand.md");
     let text = fs::read_to_string(page).unwrap();
     let (_, behind) = text.split_once("```bash\n").unwrap();
     let (script, _) = behind.split_once("```").unwrap();

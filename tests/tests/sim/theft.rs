@@ -1,4 +1,5 @@
-//! Locked vaults on the simulated network, against a thief with an altered program. See client/manual/theft.md.
+//! Locked vaults on the simulated network, against a thief with an altered program.
+//! See client/manual/bad-days/theft.md.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

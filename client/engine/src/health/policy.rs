@@ -1,4 +1,4 @@
-//! The table of all kinds of problems. A test holds the table in manual/problems.md to it.
+//! The table of all kinds of problems. A test holds the table in manual/reference/problems.md to it.
 
 use potluck_proto::notice::Urgency;
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ macro_rules! table {
         /// A kind of problem. The worst comes first.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[non_exhaustive]
-        #[expect(missing_docs, reason = "manual/problems.md describes them")]
+        #[expect(missing_docs, reason = "manual/reference/problems.md describes them")]
         pub enum ProblemKind {
             $(#[serde(rename = $name)] $kind,)*
         }

@@ -201,7 +201,9 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
 
 #[test]
 fn the_manual_has_the_table() {
-    let rows = Vec::from_iter(include_str!("../../../manual/problems.md").lines().filter(|it| it.starts_with("| `")));
+    let rows = Vec::from_iter(
+        include_str!("../../../manual/reference/problems.md").lines().filter(|it| it.starts_with("| `")),
+    );
     assert_eq!(rows.len(), 2 * Kind::ALL.len());
     for (at, kind) in Kind::ALL.iter().enumerate() {
         let Policy { name, effect, wait_ms, reminder_ms, urgency, fails_ping, cause, concern } = kind.policy();
