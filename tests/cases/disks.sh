@@ -54,3 +54,22 @@ case_a_node_raises_its_limit_of_open_files_or_keeps_fewer_open() {
     eventually sees 1 1
     ends 1 grep -E '^Max open files +48 ' "/proc/$(<node1.pid)/limits"
 }
+
+case_a_node_stops_without_its_disk_and_has_everything_when_that_is_back() {
+    vault
+    mkdir usb
+    potluck node disks --data node1 --add usb
+    stop 1
+    start 1
+    eventually sees 1 1
+    head -c 1M /dev/urandom >f/photo
+    potluck backup f
+    ls usb/potluck-shards/*.segment
+    mv usb pulled
+    eventually grep 'usb/potluck-shards is gone, so this node has stopped' node1.log
+    ends 1 wait "$(<node1.pid)"
+    mv pulled usb
+    start 1
+    eventually sees 1 1
+    potluck check --read-data
+}
