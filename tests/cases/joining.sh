@@ -397,9 +397,11 @@ case_a_new_machines_empty_backup_does_not_hide_the_old_one() {
     kill -9 "$(<bob/keys/.node.pid)"
     eventually eval '! as bob potluck status >status.txt && grep "own node does not run" status.txt'
     ends 1 grep 'node lost' status.txt
+    grep '"kind":"node-down"' <(as bob potluck status --json)
     rm -r bob/keys/.node
     grep 'own node is gone: .*bob/keys/.node' <(as bob potluck status)
     eventually as ann potluck node lost "$node"
+    grep 'own node is gone' <(as bob potluck status)
     rm -r bob
     as bob potluck vault recover --sheet bob.txt --no-passphrase
     mkdir bob/Photos

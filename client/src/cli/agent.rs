@@ -153,8 +153,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_chosen(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => {
-            let mut status = Box::pin(status::unattended(context, None)).await?;
-            status::look_for_own_node(context, &mut status);
+            let status = Box::pin(status::unattended(context, None)).await?;
             screen.object(&json!(status))?
         }
         #[cfg(feature = "embedded")]

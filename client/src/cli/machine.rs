@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use potluck_engine::health::Status;
+
 use crate::archive::PathKind;
 use crate::cli::context::Context;
 use crate::cli::failure;
@@ -26,17 +28,21 @@ pub(super) fn node_command(verb: &str, data: &Path) -> String {
     format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, human::path(data))
 }
 
-/// Advice if the node that `join` has set up here does not run.
-pub(super) fn node_doubt(context: &Context<'_>) -> Option<String> {
-    let node = OwnNode::find(host(context), None).ok()?;
-    if let Some(folder) = node.missing_folder() {
-        return Some(format!(
+/// Notes it in the status if the node that `join` has set up here does not run.
+pub(super) fn note_absent_node(context: &Context<'_>, status: &mut Status) {
+    const STOPPED: &str = "this machine's own node does not run";
+    let Ok(node) = OwnNode::find(host(context), None) else { return };
+    status.own_absence = Some(match node.missing_folder() {
+        Some(folder) => format!(
             "the folder of this machine's own node is gone: {}. Connect its disk, or ask for a new token and give it \
              to 'potluck join'",
-            folder.display()
-        ));
-    }
-    node.is_stopped().then(|| "this machine's own node does not run: 'potluck join --yes' starts it".into())
+            human::path(&folder)
+        ),
+        None if !node.is_stopped() => return,
+        None if node.is_contained() => format!("{STOPPED}: start the container 'node', and read its log"),
+        None => format!("{STOPPED}. If its disk is unplugged, connect that first"),
+    });
+    status.local.can_start_node = !node.is_contained();
 }
 
 fn tell_of_lost(screen: &Screen, name: &str, devices: Result<Vec<String>, MachineError>) {

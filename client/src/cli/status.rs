@@ -102,14 +102,15 @@ pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>
     status.local.has_asked = !nightly::lacks_key(&vault);
     let open = async { Ok(Session::open(&context.environment, nightly::unattended(&vault)?, None).await?) };
     ask(context, open, &mut status).await.unwrap_or_else(|why| context.screen.warn(failure::text(&why)));
+    look_for_own_node(context, &mut status);
     Ok(status)
 }
 
 #[cfg_attr(not(feature = "embedded"), expect(unused_variables, reason = "such a program has no node"))]
-pub(super) fn look_for_own_node(context: &Context<'_>, status: &mut Status) {
+fn look_for_own_node(context: &Context<'_>, status: &mut Status) {
     #[cfg(feature = "embedded")]
     if status.may_miss_a_node() {
-        status.own_absence = super::machine::node_doubt(context);
+        super::machine::note_absent_node(context, status);
     }
 }
 

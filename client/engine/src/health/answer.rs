@@ -77,7 +77,14 @@ impl Status {
     #[must_use]
     pub fn waiting(&self) -> Vec<String> {
         let waits = |it: &&Problem| {
-            matches!(it.kind, ProblemKind::Room | ProblemKind::Thinning | ProblemKind::Sheet | ProblemKind::Behind)
+            matches!(
+                it.kind,
+                ProblemKind::NodeDown
+                    | ProblemKind::Room
+                    | ProblemKind::Thinning
+                    | ProblemKind::Sheet
+                    | ProblemKind::Behind
+            )
         };
         self.problems().iter().filter(waits).map(Problem::line).chain(self.unfinished_work()).collect()
     }

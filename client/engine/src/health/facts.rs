@@ -266,8 +266,10 @@ impl Status {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
         let mut all = self.waits.clone();
         all.extend(overview.into_iter().flat_map(|overview| waits::of_cluster(&overview.stripes)));
-        all.extend(self.own_absence.clone().or_else(|| waits::of_absence(overview?)));
-        all.extend(overview.filter(|_| self.own_absence.is_none()).and_then(waits::of_split));
+        if self.own_absence.is_none() {
+            all.extend(overview.and_then(waits::of_absence));
+            all.extend(overview.and_then(waits::of_split));
+        }
         all
     }
 
@@ -284,7 +286,9 @@ impl Status {
     /// Whether any node does not answer, or none could be asked.
     #[must_use]
     pub fn may_miss_a_node(&self) -> bool {
-        let is_away = |reports: &Reports| reports.overview.members.iter().any(|member| member.state == State::Away);
+        let is_away = |reports: &Reports| {
+            reports.overview.members.iter().any(|member| matches!(member.state, State::Away | State::Lost))
+        };
         self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 

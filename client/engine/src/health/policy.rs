@@ -117,6 +117,7 @@ table! {
     Deleted     "deleted"     None     0     7         Urgent   false  Deleted   None;
     Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
     Recovered   "recovered"   None     0     30        High     false  Recovered None;
+    NodeDown    "node-down"   None     6     7         High     false  Careful   None;
     NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
     Room        "room"        None     0     7         High     false  Room      None;
     Thinning    "thinning"    None     0     7         High     false  Thinning  None;

@@ -209,6 +209,7 @@ pub enum Remedy {
     ReviewMount,
     Check,
     CheckData,
+    StartNode,
 }
 
 /// A remedy as a front end shows it.
@@ -245,6 +246,7 @@ impl Remedy {
             }
             Self::RunAgent => step("run-agent", "Try again", &["agent", "now"]),
             Self::StartAgent => step("start-agent", "Start the agent", &["agent", "start"]),
+            Self::StartNode => step("start", "Start it", &["join", "--yes"]),
             Self::SetUp => step("set-up", "Set up the nightly backup", &["join"]),
             Self::NewKey => step("new-key", "Give this computer its own key", &["join", "--new-key"]),
             Self::Leave => step("leave", "Take this computer out", &["leave"]),

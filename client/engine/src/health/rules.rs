@@ -19,7 +19,7 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 17] = [
+const RULES: [(Witness, Rule); 18] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::mounts),
@@ -29,6 +29,7 @@ const RULES: [(Witness, Rule); 17] = [
     (Witness::Computer, upkeep::chores),
     (Witness::Computer, reminders::own),
     (Witness::Nodes, stored::verdict),
+    (Witness::Nodes, club::own_node),
     (Witness::Vault, stored::state),
     (Witness::Vault, stored::room),
     (Witness::Vault, computers::all),

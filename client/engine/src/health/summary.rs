@@ -52,6 +52,7 @@ impl ProblemKind {
             Self::Shrunk => ["Many files have disappeared from a computer of yours.",
                 "Put them back, or if you have moved them, tick their new place under Settings."],
             Self::Recovered => ["Some files have not come back as they last were.", "Look whether you miss any."],
+            Self::NodeDown => ["This computer has stopped serving the club.", "Connect its disk, and start it."],
             Self::NodeDisk => ["Your machine cannot write to its disk.",
                 "Check the disk's cable and free space, and replace it if this comes back."],
             Self::Room => ["Your room runs short.", "Give more space, or keep less."],

@@ -84,13 +84,11 @@ const remark = (summary, text) => ({ kind: "", summary, text: text.replace(/\.$/
  * @param {string[]} undelivered
  * @param {Role} role
  */
-export function showProblems({ answer, safety, problems, own_node_absence: absence }, undelivered, role) {
+export function showProblems({ answer, safety, problems }, undelivered, role) {
   const inAnswer = problems.find(({ text }) => answer.text.includes(text));
   if (inAnswer) fill("advice", inAnswer.summary[1], " ", ...remedyButtons(inAnswer, role), details(inAnswer));
-  const start = { action: "start", label: "Start it", line: "", command: [] };
   const rest = [
     ...problems.filter((problem) => problem !== inAnswer),
-    ...(absence ? [{ ...remark(["This computer has stopped serving the club.", "Connect its disk, and start it."], absence), remedy: start }] : []),
     ...(safety.text.endsWith("not affected.") ? [remark(["Another member’s data needs care.", "Yours is not affected."], safety.text)] : []),
     ...undelivered.map((why) => remark(["A notice has not reached you.", "Under Settings, choose how you are told."], `By ${why}`)),
   ];

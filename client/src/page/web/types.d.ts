@@ -128,7 +128,6 @@ export interface Status {
   gaps: Gap[] | null;
   computer: { backed_up_ms: number | null; restores_only: boolean } | null;
   club: Member[];
-  own_node_absence: string | null;
   safety: { answer: string; text: string; advice: string | null };
   concerns: { kind: string; text: string }[];
   last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;

@@ -23,6 +23,8 @@ pub struct LocalFacts {
     pub is_disk_full: bool,
     /// The cluster was to be asked, with a key that is at hand.
     pub has_asked: bool,
+    /// This machine's node does not run, and `join` can start it.
+    pub can_start_node: bool,
     /// When the agent first saw each kind of problem that it still sees.
     pub first_seen_ms: BTreeMap<ProblemKind, u64>,
     pub(crate) nightly_profile: PathBuf,

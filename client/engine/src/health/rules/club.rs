@@ -15,6 +15,15 @@ pub(super) fn terms(SchemeOffer { scheme, price }: &SchemeOffer) -> String {
     format!("With the scheme {scheme}, data survives the loss of {machines}, and you have room for {price}.")
 }
 
+pub(super) fn own_node(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(absence) = &facts.own_absence else { return };
+    let problem = list.add(ProblemKind::NodeDown, absence);
+    problem.discreetly("This computer has stopped serving the club, so your share will shrink.");
+    if facts.local.can_start_node {
+        problem.offer(Remedy::StartNode);
+    }
+}
+
 pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     let outlook = &facts.outlook;
     if outlook.misses_goal || outlook.safer.is_some() {
