@@ -2,6 +2,7 @@
 #
 #     docker build -t potluck -f deploy/docker/Dockerfile .
 #
+# That needs BuildKit. Each Linux tarball has the last stage alone, which takes the release's program.
 # Network buffers are set on the host: copy deploy/sysctl/potluck.conf into its /etc/sysctl.d.
 
 FROM rust:1.94.0-bookworm AS build

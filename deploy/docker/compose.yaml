@@ -9,6 +9,7 @@ x-node: &node
   stop_grace_period: 30s
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  logging: &logging {driver: json-file, options: {max-size: 10m, max-file: "3"}}
 
 x-environment: &environment
   POTLUCK_CAPACITY: 20GB
@@ -51,6 +52,7 @@ services:
 
   prometheus:
     image: prom/prometheus:v3.5.0
+    logging: *logging
     restart: unless-stopped
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
@@ -62,6 +64,7 @@ services:
 
   grafana:
     image: grafana/grafana:12.1.1
+    logging: *logging
     restart: unless-stopped
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"

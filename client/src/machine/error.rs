@@ -77,6 +77,8 @@ pub(crate) enum MachineError {
     NoVaultYet,
     #[error("this machine's node is in {}", human::path(.0))]
     OtherNode(PathBuf),
+    #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
+    NoContainer,
     #[error("this machine has no node")]
     NoNode,
     #[error("the node does not run")]

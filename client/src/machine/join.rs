@@ -14,6 +14,7 @@ use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::{durable, os};
 
 use super::agent::{self, OwnAgent};
+use super::container;
 use super::error::{MachineError, step, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
@@ -346,6 +347,10 @@ impl<'a> Join<'a> {
     ) -> Result<Option<About>, MachineError> {
         if self.about.is_none() && space.0 == 0 {
             return Ok(None);
+        }
+        // Here the node would face the internet as root, beside the vault's keys.
+        if self.about.is_none() && container::is_expected() && !self.node.is_contained() && !self.no_service {
+            return Err(MachineError::NoContainer);
         }
         let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));
         let flags: Vec<String> = given.chain([format!("--capacity={space}")]).collect();

@@ -1,8 +1,8 @@
 #!/usr/bin/python3
 """Runs a new container of a service in deploy/docker/nas.yaml with crun: container.py SERVICE MACHINE
 
-The folder MACHINE stands for the NAS's root, and keeps the volumes. User, capabilities, mounts, environment and command
-come from that file and from the Dockerfile. Below the image's own files lies the folder $IMAGE_BASE, in which the
+The folder MACHINE stands for the NAS's root. User, capabilities, mounts, environment and command come from that file
+and from the Dockerfile. Below the image's own files lies the folder $IMAGE_BASE, in which the
 Dockerfile's RUN has run, or else this machine's /usr and /etc. The program is the `potluck` on the PATH.
 """
 
@@ -45,14 +45,13 @@ for *_, source, place in map(str.split, image("COPY")):
     shutil.copy(shutil.which("potluck") if source == "/potluck" else TREE / source, own / Path(place).name)
 mounts = [{"destination": "/proc", "type": "proc", "source": "proc"}, tmpfs("/dev"), *map(tmpfs, service["tmpfs"])]
 mounts += [bind(base / "usr", "/usr", "ro"), bind(base / "etc", "/etc", "ro"), bind(own, "/usr/local/bin", "ro")]
-for source, place, *mode in (volume.split(":") for volume in service["volumes"]):
-    folder = machine / (source[1:] if source[0] == "/" else f"volumes/{source}")
-    if not folder.exists():
-        folder.mkdir(parents=True)
-        # Docker gives a new volume the owner of the image's folder.
-        if place in image("VOLUME"):
-            os.chown(folder, *map(int, image("USER")[0].split(":")))
-            folder.chmod(0o700)
+for volume in service["volumes"]:
+    if isinstance(volume, dict):
+        mounts.append(bind(machine / volume["source"][1:], volume["target"], "rw"))
+        continue
+    source, place, *mode = volume.split(":")
+    folder = machine / source[1:]
+    folder.mkdir(parents=True, exist_ok=True)
     mounts.append(bind(folder, place, mode[0] if mode and "WRITABLE" not in os.environ else "rw"))
 
 assert service["network_mode"] == "host" and service["cap_drop"] == ["ALL"]
