@@ -113,7 +113,7 @@ fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -
     let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| ring > 1 && tags.contains(&vault.into()));
     let way = |vault| {
         let id = VaultId::short(&vault);
-        let name = table.owner_name(&vault).map_or_else(|| format!("vault {id}"), |name| format!("{name:?}"));
+        let name = table.owner_name(&vault).map_or_else(|| format!("Vault {id}"), |name| format!("{name:?}"));
         if table.ends(&vault) {
             format!(". The ended backups of {name} go by themselves: 'potluck node vaults' says when")
         } else if table.has_departed(&vault) {
