@@ -16,7 +16,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update && sudo apt-get install --yes gcc-mingw-w64-x86-64-win32 nasm
       - run: deploy/package
-      - run: docker build --tag potluck --file deploy/docker/Dockerfile .
+      - run: tar -xzf target/packages/*-linux-amd64.tar.gz && docker build --tag potluck potluck-*-linux-amd64
       - name: Add the image to the packages
         shell: bash
         working-directory: target/packages
