@@ -324,12 +324,11 @@ case_without_the_sheet_a_locked_machine_can_still_move_out() {
 }
 
 case_a_released_program_uses_a_locked_vault_or_asks_for_an_upgrade() {
-    local states=("$cases"/../../../shared/released/*/potluck.xz) state
-    [ -e "${states[0]}" ] || skip "needs the released programs"
+    local state
+    [[ ${RELEASED:-} && ${RELEASED_0_2:-} && ${RELEASED_0_3:-} && ${RELEASED_0_4:-} ]] || skip "needs the released programs"
     vault
-    for state in "${states[@]}"; do
-        xz -dc "$state" >old
-        chmod +x old
+    for state in "$RELEASED" "$RELEASED_0_2" "$RELEASED_0_3" "$RELEASED_0_4"; do
+        install "$state" old
         rm -rf keys other other.txt
         ./old vault create --token "$(potluck node invite --data node1 --vault)" --no-passphrase --sheet other.txt
         ./old backup f
@@ -355,9 +354,8 @@ case_a_released_program_uses_a_locked_vault_or_asks_for_an_upgrade() {
 
 # released_node N: a node of version 0.2.0, which knows no charters, joins and runs.
 released_node() {
-    local packed=$cases/../../../shared/released/573cc50/potluck.xz
-    [ -e "$packed" ] || skip "needs the released programs"
-    [ -e old/potluck ] || { mkdir old && xz -dc "$packed" >old/potluck && chmod +x old/potluck; }
+    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of version 0.2.0"
+    [ -e old/potluck ] || install -D "$RELEASED_0_2" old/potluck
     old/potluck node join "$(potluck node invite --data node1 --zone "z$1")" --data "node$1" \
         --listen "$loopback:481$1" --http off --capacity 5GB
     PATH=$here/old:$PATH start "$1"

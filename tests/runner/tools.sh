@@ -90,14 +90,15 @@ need_node_modules() {
     npm ci --prefix "$1" --include=dev --ignore-scripts --prefer-offline --no-audit --no-fund
 }
 
-# offer_released VARIABLE COMMIT: unpacks the program of that release, if it is there, and exports its path.
+# offer_released VARIABLE COMMIT: exports the path of that release's program, if it is there or tests/upgrade built it.
 offer_released() {
     local packed=../shared/released/$2/potluck.xz program=$PWD/target/released-$2
-    [ -e "$packed" ] || return 0
-    command -v xz >/dev/null || install_packages xz-utils
-    xz --decompress --stdout "$packed" >"$program"
-    chmod +x "$program"
-    export "$1=$program"
+    if [ -e "$packed" ]; then
+        command -v xz >/dev/null || install_packages xz-utils
+        xz --decompress --stdout "$packed" >"$program"
+        chmod +x "$program"
+    fi
+    [ ! -x "$program" ] || export "$1=$program"
 }
 
 install_packages() {
