@@ -30,7 +30,7 @@ step_shell() {
     command -v python3 >/dev/null || install_packages python3
     need_ruff
     ruff check --no-cache tests/cases/{desktop,dht,listeners,s3_model,unsynced,page/container}.py
-    tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page}/*.sh
+    tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page,qemu}/*.sh
     while read -r file; do
         [[ " ${UNCHECKED_SHELL[*]} " != *" $file "* ]] || continue
         read -r -n 100 first <"$file" || true
@@ -152,6 +152,7 @@ step_cases() {
     offer_released RELEASED b4e8215
     offer_released RELEASED_0_2 573cc50
     offer_released RELEASED_0_3 b576cb2
+    offer_released RELEASED_0_4 21b7e60
     tests/cases/run "$PROGRAM"
 }
 
@@ -182,7 +183,7 @@ step_page() {
 
 step_released() {
     local check=../shared/released/check missing=()
-    [ -x "$check" ] || skip "there is no $check"
+    [ -x "$check" ] || skip "there is no $check: run tests/upgrade instead"
     command -v xz >/dev/null || missing+=(xz-utils)
     command -v zstd >/dev/null || missing+=(zstd)
     command -v python3 >/dev/null || missing+=(python3)
