@@ -81,7 +81,7 @@ impl Tls {
 pub fn provider() -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
     if has_wide_aes_alone() {
-        provider.cipher_suites = ring::default_provider().cipher_suites;
+        provider.cipher_suites = ring::DEFAULT_CIPHER_SUITES.to_vec();
     }
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     provider
