@@ -73,3 +73,16 @@ case_a_node_stops_without_its_disk_and_has_everything_when_that_is_back() {
     eventually sees 1 1
     potluck check --read-data
 }
+
+case_a_node_stops_when_the_file_system_of_its_folder_dies() {
+    needs root mounts bindfs
+    mkdir disk node1
+    # Like a disk that is pulled, a file system without its server answers every call with an error.
+    bindfs -f disk node1 &
+    local server=$!
+    trap 'umount --lazy "$here/node1" || true' EXIT
+    eventually mountpoint node1
+    vault
+    kill -9 $server
+    eventually grep 'node1/store is gone, so this node has stopped' node1.log
+}

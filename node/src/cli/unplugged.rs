@@ -1,7 +1,7 @@
 //! Notices that a disk of the running node was pulled out, so that the node can stop.
 //!
 //! The process could not take the disk back: its open files and its service's sandbox hold on to the dead file system.
-//! It would also report its shards as lost, while the others wait some days for a node that is only away.
+//! Its shards would also count as lost, while the others wait some days for a node that is only away.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,6 +11,9 @@ use crate::store::segments::disk::shelves::{self, SHELF};
 
 /// Time between two looks. The system answers from its cache, so no disk spins up.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// So many looks in a row must fail, because a network drive can fail once and then go on.
+const FAILED_LOOKS: u32 = 3;
 
 /// Waits until the disk of the open `store` or of one of its shelves is gone, and says which.
 pub(super) async fn wait(store: &Path) -> anyhow::Error {
@@ -27,11 +30,14 @@ pub(super) async fn wait(store: &Path) -> anyhow::Error {
 async fn gone_folder(store: &Path) -> anyhow::Result<PathBuf> {
     // A shelf that is added later is not used before the next start.
     let opened = shelves::listed(store)?;
+    let mut failures = 0;
     loop {
         tokio::time::sleep(INTERVAL).await;
         let store = store.to_owned();
         let opened = opened.clone();
-        if let Some(folder) = tokio::task::spawn_blocking(move || look(store, opened)).await? {
+        let gone = tokio::task::spawn_blocking(move || look(store, opened)).await?;
+        failures = if gone.is_some() { failures + 1 } else { 0 };
+        if let Some(folder) = gone.filter(|_| failures >= FAILED_LOOKS) {
             return Ok(folder);
         }
     }
