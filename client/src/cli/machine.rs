@@ -34,8 +34,8 @@ pub(super) fn note_absent_node(context: &Context<'_>, status: &mut Status) {
     let Ok(node) = OwnNode::find(host(context), None) else { return };
     status.own_absence = Some(match node.missing_folder() {
         Some(folder) => format!(
-            "the folder of this machine's own node is gone: {}. Connect its disk, or ask for a new token and give it \
-             to 'potluck join'",
+            "the folder of this machine's own node is gone: {}. If it is lost for good, ask for a new token and give \
+             it to 'potluck join'. Otherwise connect its disk first",
             human::path(&folder)
         ),
         None if !node.is_stopped() => return,

@@ -286,9 +286,9 @@ impl Status {
     /// Whether any node does not answer, or none could be asked.
     #[must_use]
     pub fn may_miss_a_node(&self) -> bool {
-        let is_away = |reports: &Reports| {
-            reports.overview.members.iter().any(|member| matches!(member.state, State::Away | State::Lost))
-        };
+        // A computer that has left by force has no agent, and its node is lost on purpose.
+        let is_missed = |state| state == State::Away || (state == State::Lost && self.local.journal.is_some());
+        let is_away = |reports: &Reports| reports.overview.members.iter().any(|member| is_missed(member.state));
         self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 
