@@ -310,6 +310,7 @@ case_a_thiefs_backup_starts_nothing_on_the_new_computer() {
     house kate
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --stolen
     same "$(cd home/kate && find . -path '*evil*' -type f)" "./From cat-pc $(date +%F)/.config/autostart/evil.desktop"
+    grep -z 'exclude-kind.*trash' home/kate/keys/default/nightly.toml
 }
 
 case_backups_by_hand_count_and_what_does_not_come_back_is_named() {

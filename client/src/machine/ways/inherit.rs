@@ -11,7 +11,7 @@ use potluck_proto::human::Span;
 use toml::{Table, Value};
 
 use crate::archive::paths::as_stored;
-use crate::archive::readable_snapshots;
+use crate::archive::{PathKind, readable_snapshots};
 use crate::machine::agent;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase};
@@ -90,6 +90,16 @@ fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table)
     (plain, rest)
 }
 
+/// The part of a profile that each new set-up has too. A thief gains nothing by it.
+fn usual_part(profile: &Table) -> Table {
+    let kinds = profile.get("backup").and_then(|backup| backup.get("exclude-kind")?.as_array());
+    let Some(kinds) = kinds else { return Table::new() };
+    let usual = PathKind::LEFT_OUT_BY_DEFAULT.map(|kind| Value::from(kind.name()));
+    let kept = Vec::from_iter(usual.into_iter().filter(|kind| kinds.contains(kind)));
+    let backup = Table::from_iter([("exclude-kind".to_owned(), kept.into())]);
+    Table::from_iter([("backup".to_owned(), backup.into())])
+}
+
 fn merged(mut plain: Table, rest: Table) -> Table {
     for (key, value) in rest {
         match (plain.get_mut(&key), value) {
@@ -119,8 +129,8 @@ fn targets(Settings { notify, .. }: &Settings) -> String {
 }
 
 impl Inheritance {
-    /// If a thief may have written them, thinning keeps at least the usual backups, and the whole profile needs
-    /// consent.
+    /// If a thief may have written them, thinning keeps at least the usual backups, and all of the profile but the
+    /// usual exclusions needs consent.
     pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
         let places = &plan.places;
         let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
@@ -136,6 +146,7 @@ impl Inheritance {
         if places.is_doubted {
             settings.iter_mut().for_each(|settings| settings.keep = settings.keep.longer(Default::default()));
             (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
+            plain = usual_part(&rest);
         }
         if let Some(Choices { accepted, .. }) = &mut choices {
             let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
