@@ -390,8 +390,9 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
 async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     if !args.no_passphrase && Record::exists(session.folder(), &session.folder().nightly_profile()) {
-        let why = "the nightly backup uses this key, and nobody types a passphrase at night. Run 'potluck join \
-                   --no-folders' first, and 'potluck join' afterwards. Nothing was changed";
+        let why = "the nightly backup uses this key, and nobody types a passphrase at night. Note your folders, and run \
+                   'potluck join --no-folders' first. Afterwards 'potluck join --folder DIR' starts the backups again, \
+                   for which it needs your 24 words. Nothing was changed";
         return Err(Usage(why.into()).into());
     }
     let chosen = match args.no_passphrase {
