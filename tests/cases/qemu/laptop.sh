@@ -105,7 +105,8 @@ is_replaced_and_loses_power_in_the_recovery() {
 }
 
 gives_space_again_and_is_removed() {
-    ann "potluck join $(friend bob invite ann --replace attic) --yes"
+    plug_in
+    ann "potluck join $(friend bob invite ann --replace attic) --yes --words -" <sheet.txt
     is_well
     ann 'potluck leave --yes'
     root 'dpkg --purge potluck'
