@@ -156,7 +156,8 @@ impl OwnAgent {
             return Ok(());
         }
         self.login.remove()?;
-        // The page still needs the agent, which ends by itself once that is closed.
-        if std::env::var_os(super::FOR_PAGE).is_some() { Ok(()) } else { self.stop() }
+        // The page still needs the agent, which ends by itself once that is closed. A container would end with
+        // its agent, and take this command along.
+        if std::env::var_os(super::FOR_PAGE).is_some() || super::container::is_agents() { Ok(()) } else { self.stop() }
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn offered() -> Option<PathBuf> {
 }
 
 /// Whether this is the agent's container, whose node belongs into the other one.
-pub(super) fn is_expected() -> bool {
+pub(super) fn is_agents() -> bool {
     let is_image = std::env::current_exe().is_ok_and(|program| program.with_file_name("keep-node").exists());
     is_image && std::env::var_os("POTLUCK_PAGE").is_some()
 }

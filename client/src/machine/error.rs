@@ -79,6 +79,8 @@ pub(crate) enum MachineError {
     OtherNode(PathBuf),
     #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
     NoContainer,
+    #[error("a recovery is running, and its plan is unchanged: pause the agent, try again, and then let it resume")]
+    RecoveryRuns,
     #[error("this machine has no node")]
     NoNode,
     #[error("the node does not run")]

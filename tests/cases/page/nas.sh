@@ -87,4 +87,10 @@ case_a_nas_joins_is_recreated_and_is_replaced() {
     diff -r --exclude=docker first/volume1 second/volume1
     same "$(stat -c '%u %g %a' second/volume1/homes/dan/letter)" '1026 100 600'
     eventually snapshots 3
+
+    # The container outlives a leave, and is ready for the next club.
+    inside join "$(at ann potluck invite dan)" --yes --no-backup --words - <words.txt
+    ends 0 inside leave --yes
+    says 'has left'
+    eventually crun exec --user 4701:4701 node test -w /data/node
 }

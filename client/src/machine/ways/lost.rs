@@ -15,6 +15,7 @@ use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent::OwnAgent;
 use crate::machine::agent_folder::AgentFolder;
+use crate::machine::container;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::machine::join::{PassphraseUse, note_sheet_shown, protection};
@@ -140,6 +141,10 @@ async fn take_over<G: Guide>(
         None => None,
     };
     if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
+        // The container would end with its agent, and take this command along.
+        if container::is_agents() {
+            return Err(MachineError::RecoveryRuns.into());
+        }
         OwnAgent::of(host.home)?.stop()?;
     }
     // The computer of a replacement that is given up must go on with its backups.
