@@ -34,8 +34,9 @@ case_the_only_open_machine_moves_and_is_found_by_nodes_devices_and_the_words() {
     eventually grep -F "$(outside ann):4701" dht1.log
 
     renumber ann-router
-    eventually grep -F "$(outside ann):4701" dht1.log
-    eventually grep -r 'found through the DHT' home/bob/keys
+    # The node needs up to a minute just to notice that nobody comes in any more.
+    WITHIN=120 eventually grep -F "$(outside ann):4701" dht1.log
+    WITHIN=120 eventually grep -r 'found through the DHT' home/bob/keys
     has bob Docs/letter 'Dear all, again'
     eventually backs_up bob
     same "$(at laptop potluck dump latest "$here/home/bob/Docs/letter")" 'Dear all, again'
