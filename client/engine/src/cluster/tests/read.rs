@@ -48,15 +48,15 @@ async fn wrong_bytes_are_never_returned_and_their_holder_is_told() {
     let homes = world.homes(&header);
     for bad in [0, 1] {
         world.set(homes[bad], Fault::WrongBytes);
-        reads_everything(&world.client().await, &header, &data).await;
+        let until_told = async {
+            // On a busy machine, other shards can complete a read before the wrong bytes arrive.
+            while world.nodes[&homes[bad]].1.state().checks == 0 {
+                reads_everything(&world.client().await, &header, &data).await;
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(60), until_told).await.unwrap();
     }
-    let told = || (0..2).all(|bad| world.nodes[&homes[bad]].1.state().checks > 0);
-    let waited = async {
-        while !told() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(10), waited).await.unwrap();
 }
 
 #[tokio::test]
