@@ -21,7 +21,7 @@ end_friends() {
     local name
     for name in bob cat dan; do
         friend $name agent stop || true
-        kill "$(<"$here/$name/keys/.node.pid")" || true
+        kill -9 "$(<"$here/$name/keys/.node.pid")" || true
     done
 }
 
