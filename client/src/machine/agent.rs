@@ -158,6 +158,10 @@ impl OwnAgent {
         self.login.remove()?;
         // The page still needs the agent, which ends by itself once that is closed. A container would end with
         // its agent, and take this command along.
-        if std::env::var_os(super::FOR_PAGE).is_some() || super::container::is_agents() { Ok(()) } else { self.stop() }
+        if std::env::var_os(super::FOR_PAGE).is_some() || super::container::is_for_agent() {
+            Ok(())
+        } else {
+            self.stop()
+        }
     }
 }

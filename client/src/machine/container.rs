@@ -21,8 +21,8 @@ pub(super) fn offered() -> Option<PathBuf> {
     std::env::var_os("POTLUCK_DATA").map(PathBuf::from).filter(|data| keeps(data))
 }
 
-/// Whether this is the agent's container, whose node belongs into the other one.
-pub(super) fn is_agents() -> bool {
+/// Whether this is the agent's container. The node must then run in the other one.
+pub(super) fn is_for_agent() -> bool {
     let is_image = std::env::current_exe().is_ok_and(|program| program.with_file_name("keep-node").exists());
     is_image && std::env::var_os("POTLUCK_PAGE").is_some()
 }

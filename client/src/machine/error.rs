@@ -79,7 +79,7 @@ pub(crate) enum MachineError {
     OtherNode(PathBuf),
     #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
     NoContainer,
-    #[error("a recovery is running, and its plan is unchanged: pause the agent, try again, and then let it resume")]
+    #[error("a running recovery cannot change its plan: run 'potluck pause', try again, and then 'potluck resume'")]
     RecoveryRuns,
     #[error("this machine has no node")]
     NoNode,

@@ -349,7 +349,7 @@ impl<'a> Join<'a> {
             return Ok(None);
         }
         // Here the node would face the internet as root, beside the vault's keys.
-        if self.about.is_none() && container::is_agents() && !self.node.is_contained() && !self.no_service {
+        if self.about.is_none() && container::is_for_agent() && !self.node.is_contained() && !self.no_service {
             return Err(MachineError::NoContainer);
         }
         let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));

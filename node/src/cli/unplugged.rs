@@ -44,7 +44,7 @@ async fn gone_folder(store: &Path) -> anyhow::Result<PathBuf> {
 }
 
 fn look(store: PathBuf, opened: Vec<PathBuf>) -> Option<PathBuf> {
-    // The store's own folder has no such mark, but only a dead file system cannot say so.
+    // The store's own folder has no mark. A working file system answers "not found", and a dead one fails.
     if store.join(SHELF).try_exists().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
         return Some(store);
     }

@@ -142,7 +142,7 @@ async fn take_over<G: Guide>(
     };
     if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
         // The container would end with its agent, and take this command along.
-        if container::is_agents() {
+        if container::is_for_agent() {
             return Err(MachineError::RecoveryRuns.into());
         }
         OwnAgent::of(host.home)?.stop()?;

@@ -67,8 +67,8 @@ enum Group {
 #[derive(Debug, Clone, Args)]
 #[command(
     after_help = "The files of a forgotten snapshot are not shown any more. Their space is given back by --prune, or \
-by 'potluck prune' at any time. In a locked vault that waits for the delay, usually 30 days. Until then, \
-and for about a week after the prune, 'potluck undelete' brings them back."
+by 'potluck prune' at any time. A locked vault frees the space only after its delay, usually 30 days. \
+'potluck undelete' brings the files back until about a week after the space is freed."
 )]
 pub(crate) struct Forget {
     /// Snapshots by the first digits of their ids; omit them to apply the rules below
