@@ -27,6 +27,10 @@ const ONE_IN: usize = 10;
 /// A process must itself see a node absent for `lost_after` divided by this. By then it would have heard of a return.
 const OWN_PART: u32 = 24;
 
+/// Nodes whose absences differ by less than this went together, as in a power cut. Witnesses may have noticed them in
+/// any order.
+const TOGETHER: Duration = Duration::from_secs(600);
+
 /// The facts of one check.
 struct Seen {
     /// Members that are away or lost by votes alone, with their records' generations.
@@ -87,16 +91,23 @@ impl Absences {
         }
         let today = self.lost.values().filter(|time| **time < A_DAY).count();
         let most = (seen.ring / ONE_IN).max(1);
-        let long = self.away.iter().filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node);
-        // In id order, so that all witnesses pick the same nodes.
-        let untold: Vec<NodeId> =
-            long.filter(|node| !self.lost.contains_key(node)).take(most.saturating_sub(today)).collect();
+        let untold = self.next_to_lose(most.saturating_sub(today), lost_after);
         // Also vote at once on nodes that are already lost: as members join, the earlier votes may become too few.
         let mut told: Vec<NodeId> = self.away.keys().filter(|node| seen.lost.contains(node)).copied().collect();
         // Count each node once, even if this node is not its witness.
         self.lost.extend(untold.iter().map(|node| (*node, Duration::ZERO)));
         told.extend(untold);
         told
+    }
+
+    /// Picks at most `count` nodes that have been away for `lost_after`.
+    ///
+    /// All witnesses must pick the same ones, or their votes are split for a day. So they go by id, and keep a place
+    /// for a node that is about to be due.
+    fn next_to_lose(&self, count: usize, lost_after: Duration) -> Vec<NodeId> {
+        let nearly = lost_after - TOGETHER.min(lost_after / 2);
+        let queue = self.away.iter().filter(|(node, absence)| absence.time >= nearly && !self.lost.contains_key(node));
+        queue.take(count).filter(|(_, absence)| absence.time >= lost_after).map(|(node, _)| *node).collect()
     }
 }
 
@@ -204,6 +215,21 @@ mod tests {
         assert_eq!(ring.lost.len(), 5, "a tenth of the 27 that were left");
         ring.hours(&mut witness, 5 * 24);
         assert_eq!(ring.lost, ring.dead);
+    }
+
+    #[test]
+    fn witnesses_agree_in_whichever_order_they_notice_a_power_cut() {
+        let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
+        for first in [low, high] {
+            let mut witness = Absences::default();
+            let mut seen = Seen { away: [(first, 1)].into(), lost: BTreeSet::new(), ring: 8, reaches_most: true };
+            let mut votes = Vec::new();
+            for _ in 0..(LOST_AFTER + HOUR).as_secs() / INTERVAL.as_secs() {
+                votes.extend(witness.follow(&seen, INTERVAL, LOST_AFTER));
+                seen.away = [(low, 1), (high, 1)].into();
+            }
+            assert_eq!(votes, [low]);
+        }
     }
 
     #[test]
