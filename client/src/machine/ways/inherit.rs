@@ -176,7 +176,7 @@ impl Inheritance {
         let rules = match &self.profile {
             None => Some("It does not say what was left out of the backups either.".into()),
             Some(_) => (!rules.is_empty())
-                .then(|| format!("What is left out, and the speeds, are as before: {}.", rules.join("; "))),
+                .then(|| format!("These exclusions and speed limits are taken over: {}.", rules.join("; "))),
         };
         let schedule =
             schedule.unwrap_or("That backup has no hours and no notices in it: set them again on your page.".into());
