@@ -10,8 +10,8 @@ mod windows;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::system::disk_error;
 pub(crate) use self::system::{
-    denied_text, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table, open_files_limit,
-    other_owner, out_of_files, owner, raise_open_files_limit, release, router, unbuffered,
+    denied_text, device_entry, examine, inherit, is_out_of_files, is_stderr_the_journal, may_write, network_table,
+    open_files_limit, other_owner, out_of_files, owner, raise_open_files_limit, release, router, unbuffered,
 };
 #[cfg(unix)]
 use self::unix as system;

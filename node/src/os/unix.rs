@@ -7,7 +7,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
@@ -19,6 +19,14 @@ const OPEN_FILES: u64 = 10_240;
 /// The system's words for a missing permission.
 pub(crate) fn denied_text() -> String {
     Errno::ACCESS.to_string()
+}
+
+/// A path that exists for as long as the folder's block device is attached. Only Linux has one, and not for btrfs, ZFS
+/// or a network drive.
+pub(crate) fn device_entry(folder: &Path) -> Option<PathBuf> {
+    let device = rustix::fs::stat(folder).ok()?.st_dev;
+    let entry = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
+    entry.exists().then_some(entry)
 }
 
 /// Whether the process or the system has too many open files.

@@ -6,7 +6,7 @@ pub(crate) mod files;
 use std::fs::{File, Metadata};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use potluck_proto::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
@@ -39,6 +39,10 @@ pub(crate) fn inherit(_: &Path, _: &Metadata) {}
 
 pub(crate) fn denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
+}
+
+pub(crate) fn device_entry(_: &Path) -> Option<PathBuf> {
+    None
 }
 
 pub(crate) fn is_out_of_files(error: &io::Error) -> bool {

@@ -67,6 +67,8 @@ loses_a_usb_disk() {
     patiently root 'find /media/usb/club -type f -size +1M | grep .'
 
     amid_a_backup usb
+    # As after a new segment, the kernel keeps this folder in its cache, and shows it without the disk.
+    root 'cd /media/usb/club/potluck-shards; touch new ./*; rm new'
     pull_out
     unmount
     patiently has_backed_up Pictures/usb/9.jpg
