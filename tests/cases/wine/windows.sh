@@ -89,10 +89,16 @@ case_join_installs_a_service_an_agent_and_a_page_and_leave_removes_them() {
 browses() { node "$cases/../browser/ways.js" "$1" "$(win open --print | tr -d '\r')" "${@:2}"; }
 
 case_the_page_sets_a_computer_up_and_replaces_it() {
-    local new_prefix=$WINEPREFIX
+    local n new_prefix=$WINEPREFIX
     needs node chromium
     takes_port
     vault 3
+    # Machines that share a name are shown with their ids.
+    for n in 1 2 3; do
+        stop $n
+        start $n --name friend$n
+    done
+    for n in 1 2 3; do eventually sees $n 3; done
     boot
     mkdir "$user/Pictures"
     echo cat >"$user/Pictures/cat.jpg"
@@ -268,7 +274,8 @@ case_webdav_is_the_drive_and_ctrl_c_ends_it() {
 case_a_console_has_prompts_and_a_node_without_a_service_stops() {
     boot
     # Wine makes the terminal raw only after the first question, and wants a carriage return.
-    env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" 'your name' $'Ann\r' 'Which folders' $'Photos\r' 'GB]:' $'1GB\r' -- sh -c 'stty raw -echo &&
+    env -C c -u POTLUCK_HOME python3 "$cases/terminal.py" 'your name' $'Ann\r' 'Which folders' $'Photos\r' \
+        'until then' $'1\r' 'GB]:' $'1GB\r' -- sh -c 'stty raw -echo &&
         wine potluck.exe found --no-service --sheet sheet.txt --lock --listen 127.0.0.1:4821 --http off &&
         touch founded' >shown &
     # Under Wine, the node and the agent keep that terminal open.
