@@ -30,6 +30,10 @@ const CAPACITY: u64 = 1 << 40;
 /// The nodes' background work may use the whole machine here.
 const BUDGET: u64 = 1 << 30;
 
+/// How long the wiping of a killed node's store is tried, and the pause between two tries.
+const WIPE_DEADLINE: Duration = Duration::from_secs(30);
+const WIPE_PAUSE: Duration = Duration::from_millis(50);
+
 /// Repair begins soon: the demo is short.
 const LAZY_AFTER: Duration = Duration::from_millis(500);
 
@@ -85,9 +89,16 @@ impl Member {
 }
 
 /// Removes a node's store, and the signs that it had one. With those, it would wait for its old disk.
-fn lose_disk(data: &Path) -> anyhow::Result<()> {
+async fn lose_disk(data: &Path) -> anyhow::Result<()> {
     let store = data.join(STORE_FOLDER);
-    std::fs::remove_dir_all(&store).with_context(|| format!("cannot wipe {}", store.display()))?;
+    let deadline = Instant::now() + WIPE_DEADLINE;
+    while let Err(error) = std::fs::remove_dir_all(&store) {
+        // Windows may list a deleted file for as long as a last task of the node has it open.
+        if error.kind() != std::io::ErrorKind::DirectoryNotEmpty || Instant::now() >= deadline {
+            return Err(error).with_context(|| format!("cannot wipe {}", store.display()));
+        }
+        tokio::time::sleep(WIPE_PAUSE).await;
+    }
     TRACES.iter().for_each(|trace| _ = std::fs::remove_file(data.join(trace)));
     Ok(())
 }
@@ -239,7 +250,7 @@ impl Nodes {
     pub(super) async fn kill(&mut self, which: &[NodeId]) -> anyhow::Result<()> {
         for member in self.members.iter_mut().filter(|member| which.contains(&member.id)) {
             member.kill().await;
-            lose_disk(&member.config.data)?;
+            lose_disk(&member.config.data).await?;
         }
         Ok(())
     }
