@@ -135,10 +135,10 @@ pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.asleep.get(home)))
 }
 
-/// A separate holder for as many indices as possible, preferring nodes early in the walk.
+/// A separate holder for as many indices as possible, preferring nodes early in the walk. The leader is among them.
 #[must_use]
 pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
-    let most = spread(facts.scheme.n(), &live_up(facts));
+    let mut most = spread(facts.scheme.n(), &live_up(facts));
     let (mut found, mut holders) = (BTreeSet::new(), Vec::new());
     let elsewhere = facts.live.keys().filter(|node| !facts.walk.contains(node));
     for node in facts.walk.iter().chain(elsewhere).filter(|node| facts.up.contains(node)) {
@@ -148,7 +148,15 @@ pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
             holders.push((*node, *index));
         }
     }
-    if holders.len() < most.len() { most.into_iter().map(|(index, node)| (node, index)).collect() } else { holders }
+    if holders.len() >= most.len() {
+        return holders;
+    }
+    if let Some((leader, index)) = holders.first()
+        && most.values().all(|node| node != leader)
+    {
+        most.insert(*index, *leader);
+    }
+    most.into_iter().map(|(index, node)| (node, index)).collect()
 }
 
 /// The holdings of the nodes that are up.
@@ -300,7 +308,7 @@ fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: 
     }
 }
 
-fn walk_position(walk: &[NodeId], node: &NodeId) -> usize {
+pub(super) fn walk_position(walk: &[NodeId], node: &NodeId) -> usize {
     walk.iter().position(|other| other == node).unwrap_or(usize::MAX)
 }
 

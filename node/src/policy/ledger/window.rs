@@ -19,7 +19,7 @@ use crate::policy::census::Census;
 use crate::policy::grace;
 use crate::policy::locations::Recalled;
 use crate::policy::moves;
-use crate::policy::plan::Condition;
+use crate::policy::plan::{Condition, walk_position};
 use crate::policy::reason::Lack;
 use crate::policy::situation::Situation;
 use crate::store::Held;
@@ -249,8 +249,7 @@ impl Ledger {
         let homes = &walk[..scheme.n().min(walk.len())];
         let unasked = homes.iter().filter(|home| !has_lost && !at.view.is_up(home) && !holders.contains(home)).count();
         let may_sleep = unasked.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
-        let position = |node: &NodeId| walk.iter().position(|other| other == node).unwrap_or(usize::MAX);
-        self.locations.remember(stripe, (scheme, len), (recalled, may_sleep), position);
+        self.locations.remember(stripe, (scheme, len), (recalled, may_sleep), |node| walk_position(&walk, node));
         // A look must ask them, and wait if they are silent.
         self.locations
             .doubt(stripe, self.window.unheard.keys().copied().filter(|it| walk.contains(it) || holders.contains(it)));
@@ -276,7 +275,12 @@ impl Ledger {
             at.view.ring.walk_stripe(&known.stripe, scheme).iter().take(4 * scheme.n()).collect();
         known.shards.retain(|(node, _)| *node == at.view.me || self.window.unheard.get(node) != Some(&true));
         let is_regular = known.sort_along(&walk);
-        let recalled = self.locations.recall(&known.shards);
+        let mut recalled = self.locations.recall(&known.shards);
+        if !is_regular {
+            // A holder of several shards was weighed last. It leads all the same, as in a look.
+            let there = known.shards.iter().map(|(node, _)| *node).filter(|node| self.locations.is_there(node));
+            recalled.first = there.min_by_key(|node| (walk_position(&walk, node), *node));
+        }
         let (there, asleep) = (recalled.there, |nap| recalled.asleep(nap, at.now).count());
         let patience = grace::patience(scheme, lazy_after, |nap| there + asleep(nap));
         let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
@@ -350,7 +354,7 @@ impl Inventoried {
         let (mut indices, mut is_regular) = (0_u128, true);
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
         for same in self.shards.chunk_by(|one, other| one.0 == other.0) {
-            let place = walk.iter().position(|node| *node == same[0].0).unwrap_or(usize::MAX);
+            let place = walk_position(walk, &same[0].0);
             for shard in same {
                 is_regular &= same.len() == 1 && indices >> shard.1 & 1 == 0;
                 indices |= 1 << shard.1;

@@ -37,6 +37,11 @@ impl Locations {
         }
     }
 
+    /// Whether a node is up, and still has its shards.
+    pub(crate) fn is_there(&self, node: &NodeId) -> bool {
+        self.numbers.get(node).is_some_and(|number| self.holders[usize::from(*number)].standing == Standing::There)
+    }
+
     /// Weighs a stripe's `shards`, which are in the order of its walk.
     pub(crate) fn recall(&self, shards: &[(NodeId, usize)]) -> Recalled {
         let mut recalled = Recalled { places: SmallVec::new(), first: None, there: 0, away: SmallVec::new() };

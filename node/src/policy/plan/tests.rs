@@ -339,3 +339,18 @@ fn who_leaves_relies_on_holders_of_one_shard_and_finds_those_of_none() {
     assert_eq!(keepers(&world.facts(), me, 3).next(), None, "its holder counts for another");
     assert!(refuges(&world.facts(), me).eq([node(5), node(7)]));
 }
+
+proptest! {
+    /// The ledger remembers only the holders, and takes the first of them for the leader.
+    #[test]
+    fn the_leader_is_among_the_holders(held in any::<[(u8, u8); 6]>()) {
+        let mut world = World::new(6, 2, 2);
+        world.walk.reverse();
+        let held = held.map(|(one, other)| BTreeSet::from([usize::from(one % 4), usize::from(other % 4)]));
+        world.live = world.walk.iter().copied().zip(held).collect();
+        let (plan, holders) = (world.plan(), BTreeMap::from_iter(holders(&world.facts())));
+        prop_assert!(holders.contains_key(&plan.leaders[0]));
+        prop_assert!(holders.iter().all(|(node, index)| world.live[node].contains(index)));
+        prop_assert_eq!(BTreeSet::from_iter(holders.values()).len(), 4 - plan.missing);
+    }
+}

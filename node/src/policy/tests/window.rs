@@ -108,3 +108,16 @@ fn stripes_that_no_node_can_take_do_not_fill_the_window_for_repair() {
     ledger.end_pass(|_| true);
     assert!(ledger.repair_bytes() == 0 && !ledger.wants_more());
 }
+
+/// A look takes the first holder along the walk, so the inventory must too. Otherwise two nodes may count a stripe.
+#[test]
+fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
+    let counted = [0, 1].map(|me| {
+        let (world, mut ledger) = World::new(6, me);
+        world.triage(&mut ledger, |_| (0..6).collect());
+        let shards = [(world.walk[0], 5)].into_iter().chain(world.walk.iter().copied().zip(0..)).collect();
+        ledger.triage(&world.at(), Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards }, false);
+        ledger.end_pass(|_| true).whole
+    });
+    assert_eq!(counted, [1, 0]);
+}
