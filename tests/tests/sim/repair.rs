@@ -300,7 +300,12 @@ async fn all_damaged(network: sim::Network, seed: u64) {
     let (often, scrub_time) = (Some(Span(seconds(1))), Some(Span(seconds(20))));
     let settings =
         Settings { lost_after: None, repair_lazy_after: often, survey_interval: often, scrub_time, ..quick() };
-    let (cluster, writer) = pairs(network, seed, 5, settings, 20).await;
+    let (mut cluster, writer) = pairs(network, seed, 5, settings, 20).await;
+    // An absence leaves second copies on the stand-ins.
+    cluster.kill(4).await;
+    tokio::time::sleep(seconds(120)).await;
+    cluster.start(4).await.unwrap();
+    cluster.settled(seconds(60)).await.unwrap();
     let wrong = |status: &StatusReply| {
         status.stripes_degraded + status.stripes_at_risk + status.stripes_unreadable + status.stripes_unknown
     };
@@ -316,7 +321,28 @@ async fn all_damaged(network: sim::Network, seed: u64) {
     writer.read_all().await.unwrap();
     let found = |cluster: &SimCluster| count(cluster, |status| status.corrupt_shards);
     cluster.until("all are found", seconds(1200), |cluster| found(cluster) >= damaged).await.unwrap();
-    cluster.until("each is counted once", seconds(600), |cluster| counted(cluster) == 20).await.unwrap();
+    // On its way the sum may be right by chance, so it is taken when the nodes trust each other again.
+    tokio::time::sleep(seconds(600)).await;
+    assert_eq!(counted(&cluster), 20, "seed {seed}");
+}
+
+/// No repair asks the first holder to prove its shard again, since a stand-in's copy keeps the stripe whole.
+#[test]
+fn a_whole_stripe_is_counted_once_although_its_first_holder_has_failed_an_audit() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, writer) = pairs(network, seed(), 5, Settings { lost_after: None, ..quick() }, 1).await;
+        let (stripe, scheme) = (*writer.put.keys().next().unwrap(), Scheme::new(2, 2).unwrap());
+        let homes = cluster.node(0).unwrap().core().membership.view().ring.walk_stripe(&stripe, scheme).take(2);
+        let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
+        cluster.kill(first).await;
+        cluster.until("a stand-in has it", seconds(600), |cluster| whole(cluster, &stripe, scheme)).await.unwrap();
+        cluster.start(first).await.unwrap();
+        tokio::time::sleep(seconds(180)).await;
+        let doubter = cluster.node(second).unwrap().core();
+        doubter.failed_audits.add(stripe, homes[0], cluster.store(first).held(&stripe)[0].index);
+        tokio::time::sleep(seconds(360)).await;
+        assert_eq!((count(&cluster, |it| it.shards), count(&cluster, |it| it.stripes_whole)), (5, 1));
+    });
 }
 
 #[test]

@@ -42,6 +42,8 @@ pub(crate) struct Inventoried {
     pub has_lost: bool,
     /// Each live shard's holder and index.
     pub shards: SmallVec<[(NodeId, usize); 12]>,
+    /// The nodes that claim further shards, and have failed to prove them.
+    pub unproved: Vec<NodeId>,
 }
 
 /// What a stripe needs.
@@ -276,11 +278,6 @@ impl Ledger {
         known.shards.retain(|(node, _)| *node == at.view.me || self.window.unheard.get(node) != Some(&true));
         let is_regular = known.sort_along(&walk);
         let mut recalled = self.locations.recall(&known.shards);
-        if !is_regular {
-            // A holder of several shards was weighed last. It leads all the same, as in a look.
-            let there = known.shards.iter().map(|(node, _)| *node).filter(|node| self.locations.is_there(node));
-            recalled.first = there.min_by_key(|node| (walk_position(&walk, node), *node));
-        }
         let (there, asleep) = (recalled.there, |nap| recalled.asleep(nap, at.now).count());
         let patience = grace::patience(scheme, lazy_after, |nap| there + asleep(nap));
         let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
@@ -291,6 +288,14 @@ impl Ledger {
             .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
         let is_enough = stuck.is_some() && at.view.does_without_third_copy(scheme, there);
         let condition = if is_enough { Condition::Whole } else { condition };
+        if !is_regular || !known.unproved.is_empty() {
+            // A holder of several shards was weighed last, and leads all the same. One that has failed an audit does
+            // not know of that, and counts the stripe. That is left to it only while the stripe is whole without it.
+            let unproved = known.unproved.iter().filter(|_| condition == Condition::Whole);
+            let holders = known.shards.iter().map(|(node, _)| node).chain(unproved).copied();
+            let there = holders.filter(|node| self.locations.is_there(node));
+            recalled.first = there.min_by_key(|node| (walk_position(&walk, node), *node));
+        }
         let work = match () {
             () if at.leaving && is_here => Some(Work::Move),
             () if lacking > 0 && stuck.is_none() => Some(Work::Repair),

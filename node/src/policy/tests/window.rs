@@ -20,7 +20,8 @@ impl World {
         let homes = self.view.ring.walk_stripe(&stripe, scheme()).take(6).into_iter().zip(0..);
         let shards: Vec<_> = homes.filter(|(home, _)| !lacking.contains(&self.place(home))).collect();
         let (_, index) = *shards.iter().find(|(home, _)| *home == self.view.me)?;
-        Some(Inventoried { stripe, held: Held { index, ..self.mine() }, has_lost: true, shards: shards.into() })
+        let held = Held { index, ..self.mine() };
+        Some(Inventoried { stripe, held, has_lost: true, shards: shards.into(), unproved: vec![] })
     }
 
     /// A pass up to its looks. Returns the stripes that got a place in the window.
@@ -79,7 +80,8 @@ fn a_stand_in_gets_a_look_only_while_its_home_can_take_the_shard() {
         world.set_up(&[5], is_up);
         world.triage(&mut ledger, |_| (0..8).collect());
         let shards = world.held.iter().map(|(place, index)| (world.walk[*place], *index as usize)).collect();
-        ledger.triage(&world.at(), Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards }, false);
+        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        ledger.triage(&world.at(), known, false);
         assert_eq!(ledger.draw().len(), usize::from(is_up));
     }
 }
@@ -116,8 +118,23 @@ fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
         let (world, mut ledger) = World::new(6, me);
         world.triage(&mut ledger, |_| (0..6).collect());
         let shards = [(world.walk[0], 5)].into_iter().chain(world.walk.iter().copied().zip(0..)).collect();
-        ledger.triage(&world.at(), Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards }, false);
+        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: false, shards, unproved: vec![] };
+        ledger.triage(&world.at(), known, false);
         ledger.end_pass(|_| true).whole
     });
     assert_eq!(counted, [1, 0]);
+}
+
+#[test]
+fn only_a_whole_stripe_is_left_to_a_holder_that_has_failed_an_audit() {
+    for asleep in [vec![], vec![3]] {
+        let (mut world, mut ledger) = World::new(7, 1);
+        world.set_up(&asleep, false);
+        world.triage(&mut ledger, |_| (0..7).collect());
+        let (shards, unproved) = ((1..7).map(|place| (world.walk[place], place % 6)).collect(), vec![world.walk[0]]);
+        let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: true, shards, unproved };
+        ledger.triage(&world.at(), known, false);
+        let counts = ledger.end_pass(|_| true);
+        assert_eq!((counts.whole, counts.waiting), (0, asleep.len() as u64));
+    }
 }

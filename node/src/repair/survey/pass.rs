@@ -67,10 +67,11 @@ pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[He
     }
     let failed = core.failed_audits.of(&stripe);
     let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.gone(node));
+    let unproved = failed.iter().filter(|shard| known.shards.contains(shard)).map(|(node, _)| *node).collect();
     known.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
     known.shards.extend(live_indices(held).map(|index| (view.me, index)));
     let complete = first.complete || known.need == Need::Listed;
-    Some(Inventoried { stripe, held: Held { complete, ..first }, has_lost, shards: known.shards })
+    Some(Inventoried { stripe, held: Held { complete, ..first }, has_lost, shards: known.shards, unproved })
 }
 
 impl Survey<'_> {
