@@ -16,6 +16,7 @@ use potluck::mount::{self, Flags, MountError, News, Settings};
 use potluck::session::{Session, State};
 use potluck::vault::entry::Entry;
 use potluck::vault::path;
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -30,12 +31,23 @@ const LARGE: usize = 3 << 20;
 /// More than one page of a listing, and more than one reply to the kernel.
 const MANY: usize = 400;
 
+/// Mounts an empty file system that has nothing of Potluck's.
 fn needs_fuse() {
+    struct Empty;
+    impl fuser::Filesystem for Empty {}
+
+    let folder = tempfile::tempdir().unwrap();
     let helper = Command::new("fusermount3").arg("--version").output();
-    assert!(
-        Path::new("/dev/fuse").exists() && helper.is_ok(),
-        "this test mounts a file system: install the package fuse3, and give it /dev/fuse"
-    );
+    if let Err(error) = helper.and_then(|_| fuser::Session::new(Empty, folder.path(), &fuser::Config::default())) {
+        panic!("this test mounts a file system: install the package fuse3, and give it /dev/fuse ({error})");
+    }
+}
+
+/// `tests/run` runs the other tests that need FUSE only if this one passes.
+#[test]
+#[ignore = "needs FUSE"]
+fn this_machine_can_mount() {
+    needs_fuse();
 }
 
 /// Runs blocking code while the nodes in this process keep running.
@@ -120,6 +132,7 @@ fn succeeds(program: &str, arguments: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs FUSE"]
 async fn a_vault_is_read_as_a_folder() {
     needs_fuse();
     let mut cluster = Cluster::of(4).await;
@@ -172,7 +185,7 @@ async fn a_vault_is_read_as_a_folder() {
         look(&at);
     })
     .await;
-    succeeds("kill", &["-TERM", &std::process::id().to_string()]);
+    kill_process(getpid(), Signal::TERM).unwrap();
     timeout(PATIENCE, run).await.unwrap().unwrap().unwrap();
     assert!(names(root).is_empty());
     session.close().await;

@@ -63,6 +63,7 @@ async fn everything(session: &Session) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_is_put_is_read() {
     let cluster = Cluster::of(4).await;
     let (session, _) = cluster.vault("laptop", Some("2+2")).await;
@@ -544,6 +545,7 @@ async fn a_long_upload_commits_what_it_has_and_tells_all_of_it_at_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writers_do_not_wait_for_each_other_and_a_dropped_one_leaves_nothing() {
     let cluster = Cluster::of(3).await;
     let (session, _) = cluster.vault("laptop", None).await;
@@ -575,6 +577,7 @@ async fn writers_do_not_wait_for_each_other_and_a_dropped_one_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_die_while_a_file_is_put_and_after() {
     let mut cluster = Cluster::of(6).await;
     let (session, _) = cluster.vault("laptop", Some("2+2")).await;

@@ -3,5 +3,5 @@
 //! This crate is the only default member. With the others, `cargo run` would also turn on their test features.
 
 fn main() {
-    eprintln!("note: without --workspace, cargo tests only the crate potluck. tests/run runs every test.");
+    eprintln!("note: without --workspace, cargo tests only the crate potluck. Try cargo test --workspace.");
 }

@@ -2,15 +2,16 @@
 # What each step of tests/run does. A step is a function `step_NAME`, which fails at its first failing command.
 
 source tests/runner/tools.sh
+source tests/runner/rust.sh
 
-PROFILE=${POTLUCK_PROFILE:-ci}
-PROGRAM=target/${PROFILE/#dev/debug}/potluck
+PROFILE=${POTLUCK_PROFILE:-test}
+case $PROFILE in
+test | dev) PROGRAM=target/debug/potluck ;;
+*) PROGRAM=target/$PROFILE/potluck ;;
+esac
 
 # With one profile and the whole workspace's features, all steps share what is compiled.
 WORKSPACE=(--locked --profile "$PROFILE" --workspace)
-
-# The step `build` lists the integration tests here: the name, the crate's folder and the program of each.
-TEST_PROGRAMS=target/test-programs.tsv
 
 # Shell files that ShellCheck does not read. This list only shrinks: every new file is checked.
 UNCHECKED_SHELL=(
@@ -66,58 +67,15 @@ step_deny() {
     elif [ -n "${POTLUCK_ADVISORY_DB:-}" ]; then
         echo "tests/run: POTLUCK_ADVISORY_DB names $db, which is not a folder" >&2
         return 1
+    else
+        cargo deny --locked check bans licenses sources
+        skip "only the advisories, as there is no database. See POTLUCK_ADVISORY_DB in 'tests/run --help'"
     fi
     cargo deny --locked check
 }
 
 step_program() {
     cargo build "${WORKSPACE[@]}" --bin potluck
-}
-
-step_build() {
-    command -v python3 >/dev/null || install_packages python3
-    cargo test "${WORKSPACE[@]}" --no-run --message-format json-render-diagnostics | python3 -c '
-import json, os, sys
-for built in map(json.loads, sys.stdin):
-    if built.get("executable") and built["target"]["kind"] == ["test"]:
-        print(built["target"]["name"], os.path.dirname(built["manifest_path"]), built["executable"], sep="\t")
-' >"$TEST_PROGRAMS"
-}
-
-step_unit() {
-    local failed=
-    # Many tests spend their time waiting, so run more of them than there are cores.
-    local -x RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
-    cargo test "${WORKSPACE[@]}" --no-fail-fast --lib --bins || failed=yes
-    cargo test "${WORKSPACE[@]}" --doc || failed=yes
-    [ -z "$failed" ]
-}
-
-# run_tests STEP: runs the test programs of the step `e2e` or `sim`. Cargo would first wait for the linter beside it.
-run_tests() {
-    local name folder program step ran='' failed=''
-    while IFS=$'\t' read -r name folder program; do
-        case $name in
-        tidy) step=tidy ;;
-        sim | life_sim) step=sim ;;
-        *) step=e2e ;;
-        esac
-        [ "$step" = "$1" ] || continue
-        echo "     Running $name ($program)"
-        (cd "$folder" && "$program" </dev/null) || failed=yes
-        ran=yes
-    done <"$TEST_PROGRAMS"
-    [ -n "$ran" ] || echo "tests/run: cargo has named no test program for the step $1" >&2
-    [ -n "$ran" ] && [ -z "$failed" ]
-}
-
-step_e2e() {
-    need_packages
-    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 4))} run_tests e2e
-}
-
-step_sim() {
-    run_tests sim
 }
 
 step_cases() {
@@ -205,7 +163,9 @@ step_library() {
     local check=../shared/released/library
     [ -x "$check" ] || skip "there is no $check"
     command -v python3 >/dev/null || install_packages python3
-    "$check" "$PROFILE"
+    # It builds the crate of the current folder. This one has the whole workspace's features, and is compiled already.
+    cd tests || return
+    "../$check" "$PROFILE"
 }
 
 step_client() {

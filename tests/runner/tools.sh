@@ -51,6 +51,7 @@ use_advisories_in() {
     mkdir -p "$copy"
     cp -r "$1/." "$copy"
     chmod -R u+w "$copy"
+    rm -rf "$copy/.git"
     git -C "$copy" init --quiet --initial-branch=main
     git -C "$copy" add --all
     git -C "$copy" -c user.name=copy -c user.email=copy@localhost commit --quiet --message=copy
@@ -77,16 +78,32 @@ need_dlltool() {
         install_packages binutils-mingw-w64-x86-64
 }
 
+# ESLint needs one of these versions. Debian 12 has 18.
+has_node() {
+    command -v npm >/dev/null && node --eval '
+        const [major, minor] = process.versions.node.split(".").map(Number);
+        process.exit(major >= 24 || (major == 22 && minor >= 13) || (major == 20 && minor >= 19) ? 0 : 1);' 2>/dev/null
+}
+
+need_node() {
+    local tools=$PWD/target/nodejs
+    PATH=$tools/bin:$tools/node_modules/.bin:$PATH
+    ! has_node || return 0
+    if command -v micromamba >/dev/null; then
+        from_conda "$tools" nodejs=22
+    else
+        # An old npm can fetch a new Node.js.
+        command -v npm >/dev/null || install_packages nodejs npm
+        npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund \
+            "node-linux-$(node --print process.arch)@22.20.0" npm@10.9.3
+    fi
+    hash -r
+    has_node || { echo "tests/run: please install Node.js 22.13 or later: the one in $tools fails" >&2 && return 1; }
+}
+
 # need_node_modules FOLDER: installs what its package-lock.json lists.
 need_node_modules() {
-    local missing=()
-    command -v node >/dev/null || missing+=(nodejs)
-    command -v npm >/dev/null || missing+=(npm)
-    install_packages "${missing[@]}"
-    if [ "$(node --print 'parseInt(process.versions.node)')" -lt 20 ]; then
-        echo "tests/run: please install Node.js 20 or later: this is $(node --version)" >&2
-        return 1
-    fi
+    need_node
     npm ci --prefix "$1" --include=dev --ignore-scripts --prefer-offline --no-audit --no-fund
 }
 

@@ -6,6 +6,7 @@ pub mod crowd;
 pub mod dashboard;
 pub mod family;
 pub mod homes;
+pub mod http;
 pub mod life;
 pub mod local;
 pub mod mount;
@@ -15,6 +16,7 @@ pub mod prometheus;
 pub mod raw_key;
 pub mod shards;
 pub mod store_writer;
+pub mod turn;
 pub mod vaults;
 
 pub use potluck_simnet as sim;

@@ -23,7 +23,7 @@ pub mod year;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
@@ -46,6 +46,7 @@ pub use self::report::{Fault, Report, Tally};
 use self::script::{Blow, Event, Script, Whom};
 pub use self::shrink::shrink;
 use crate::sim::{self, NetConfig, Network, seed_of};
+use crate::turn::Turn;
 
 /// The time without an event after which answers must be exact.
 const CALM: Duration = Duration::from_secs(60);
@@ -106,15 +107,8 @@ struct Life {
 ///
 /// If the folder for the members' files cannot be made.
 pub fn live(script: &Script) -> std::io::Result<Report> {
-    // Snapshots record this path, so it must be the same in every run.
-    let files = PathBuf::from(format!("/tmp/potluck-life-{}", script.seed));
-    // Lives of one seed take turns. The lock lies outside the folder, which each of them removes.
-    let locks = PathBuf::from("/tmp/potluck-life-locks");
-    fs::create_dir_all(&locks)?;
-    let turn = File::create(locks.join(script.seed.to_string()))?;
-    turn.lock()?;
-    fs::create_dir_all(&files)?;
-    fs::read_dir(&files)?.try_for_each(|left| fs::remove_dir_all(left?.path()))?;
+    let _turn = Turn::take(&format!("life-{}", script.seed))?;
+    let files = empty_folder(script.seed)?;
     count_panics();
     let life = |network| async { LocalSet::new().run_until(Life::live(network, script, files.clone())).await };
     let run = || (sim::run(script.seed, NetConfig::homes(), LONGEST, life), PANICS.get());
@@ -124,6 +118,22 @@ pub fn live(script: &Script) -> std::io::Result<Report> {
     let (mut report, panics) = lived.unwrap_or((Report::default(), 1));
     report.faults.extend((panics > 0).then(|| Fault { kind: "a panic", step: 0, text: "see its message".into() }));
     Ok(report)
+}
+
+/// The folder for a life's files. Snapshots record its path, so that is the same in every run and for every user.
+fn empty_folder(seed: u64) -> std::io::Result<PathBuf> {
+    let renew = |path: String| {
+        if fs::exists(&path)? {
+            fs::remove_dir_all(&path)?;
+        }
+        fs::create_dir(&path).map(|()| PathBuf::from(path))
+    };
+    let usual = format!("/tmp/potluck-life-{seed}");
+    renew(usual.clone()).or_else(|error| {
+        // An interrupted run of another user has left it.
+        eprintln!("{usual} cannot be emptied ({error}). This life may differ from other runs of its seed.");
+        renew(format!("{usual}-{}", rustix::process::geteuid().as_raw()))
+    })
 }
 
 /// The runtime swallows the panics of tasks that nobody joins.

@@ -1,6 +1,6 @@
 //! Small file systems that a test mounts for itself, unmounted and detached when dropped.
 //!
-//! Mounting needs root. Without it a test prints a notice ([`skipped`]) and passes.
+//! Mounting needs root. So such a test is ignored, and prints a notice ([`skipped`]) if it is run without root.
 
 use std::ffi::OsStr;
 use std::io::Write;

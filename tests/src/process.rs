@@ -1,9 +1,10 @@
 //! A cluster of real processes: the built `potluck`, real QUIC on loopback, real disks and signals.
 //!
 //! Dropping the cluster kills its processes and removes its temporary folder. In a panic it first prints the tail of
-//! each log. It never runs cargo, so the program must be built already (see [`program`]).
+//! each log.
 
 mod client;
+mod program;
 mod running;
 
 use std::collections::BTreeSet;
@@ -23,7 +24,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 pub use self::client::Client;
-pub use self::running::{Done, Running, Slowed, Used, cpu_time, program};
+pub use self::program::{build_folder, program};
+pub use self::running::{Done, Running, Slowed, Used, cpu_time};
 
 /// Timeout for a node's start, its stop, and an operator's command.
 const NODE_TIME: Duration = Duration::from_secs(60);

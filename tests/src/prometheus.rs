@@ -5,8 +5,7 @@
 use std::{
     fmt::Write as _,
     fs::File,
-    io::{Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::Path,
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
@@ -16,14 +15,10 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::http::get;
+
 /// Longest wait until it serves, on a busy machine with a cold disk.
 const START_TIME: Duration = Duration::from_secs(60);
-
-/// Longest wait for one answer.
-const ANSWER_TIME: Duration = Duration::from_secs(30);
-
-/// Longest answer, in bytes.
-const ANSWER_LIMIT: u64 = 64 << 20;
 
 const POLL: Duration = Duration::from_millis(100);
 
@@ -74,7 +69,7 @@ impl Prometheus {
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .context("cannot start prometheus; install the Debian package prometheus (tests/run does)")?;
+            .context("cannot start prometheus; install the Debian package prometheus (tests/run --all does)")?;
         Ok(Self { child, address, folder })
     }
 
@@ -131,22 +126,6 @@ impl Prometheus {
             std::thread::sleep(POLL);
         }
     }
-}
-
-/// A GET: status and body. HTTP/1.0, so that the answer ends with the connection and is not chunked.
-///
-/// # Errors
-/// No HTTP answer comes in time.
-pub fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER_TIME)?;
-    stream.set_read_timeout(Some(ANSWER_TIME))?;
-    stream.set_write_timeout(Some(ANSWER_TIME))?;
-    write!(stream, "GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.take(ANSWER_LIMIT).read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("an answer has a head")?;
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).context("a head has a status")?;
-    Ok((status, body.into()))
 }
 
 impl Drop for Prometheus {

@@ -83,6 +83,7 @@ fn fresh_lives() {
 /// Without this, a failure could be neither repeated nor shrunk.
 #[test]
 #[cfg(tokio_unstable)]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_life() {
     let mut script = Script::draw(sim::seed(1));
     script.steps.truncate(40);
@@ -91,6 +92,7 @@ fn the_same_seed_gives_the_same_life() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_gives_nothing_and_takes_all_costs_nobody_a_share() {
     assert_eq!(life::live(&Script::greedy(sim::seed(1))).unwrap().faults, []);
 }
@@ -103,6 +105,7 @@ fn a_device_that_uses_every_right_against_its_vault_costs_it_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stolen_founder_or_delegate_destroys_nothing_by_invites() {
     for inviter in 0..2 {
         let report = life::live(&Script::overrun(sim::seed(1) + inviter as u64, inviter)).unwrap();
@@ -112,12 +115,14 @@ fn a_stolen_founder_or_delegate_destroys_nothing_by_invites() {
 
 /// In this life the list of snapshots loses a part, while a guest's head from before the last prune is unmerged.
 #[test]
+#[ignore = "slow"]
 fn a_loss_can_be_accepted_while_a_merge_waits_for_it() {
     assert_eq!(life::live(&Script::draw(69_002_644)).unwrap().faults, []);
 }
 
 /// `POTLUCK_MONTHS=12` makes it a year.
 #[test]
+#[ignore = "slow"]
 fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
     let months = given("POTLUCK_MONTHS").unwrap_or(2) as u32;
     let year = life::year::unattended(sim::seed(1), months).unwrap();
@@ -138,6 +143,7 @@ fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_file_comes_back_or_its_member_is_told() {
     let year = life::household::live(sim::seed(1), 45, true).unwrap();
     assert_eq!(year.faults, BTreeMap::new(), "{:?}", year.notices);
@@ -146,6 +152,7 @@ fn each_file_comes_back_or_its_member_is_told() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copy_always_restores_its_last_complete_state() {
     let seen = life::copies::live(sim::seed(1), 22).unwrap();
     assert!(seen.cut_short > 0 && seen.deleted > 0, "{seen:?}");
@@ -171,6 +178,7 @@ fn fresh_years() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     for (seed, most) in [(sim::seed(1) * 10, 4), (sim::seed(1), 5)] {
         let club = life::club::live(seed, most).unwrap();

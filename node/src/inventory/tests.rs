@@ -152,6 +152,7 @@ fn the_holders_outlast_a_restart_but_count_only_after_their_answer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_party_alone_cannot_fill_the_memory_and_real_stripes_have_no_limit() {
     let folder = tempfile::tempdir().unwrap();
     let club = Club::open(folder.path());

@@ -133,6 +133,7 @@ fn what_cannot_be_simulated_is_refused() {
 
 /// With 10 % of the nodes lost and no repair, the binomial distribution loses 5.9e-6 of 8-of-16 stripes.
 #[test]
+#[ignore = "slow"]
 fn what_is_rare_is_as_the_binomial_says() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
@@ -142,6 +143,7 @@ fn what_is_rare_is_as_the_binomial_says() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_is_rare_is_as_a_large_sample_shows() {
     let churn = random(0.2, DAY / 3, Some(8 * DAY));
     let model = Model { time: 40 * DAY, files: 14, stored: 300 << 30, ..model("2+1", 60, churn) };
@@ -154,6 +156,7 @@ fn what_is_rare_is_as_a_large_sample_shows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stripe_as_wide_as_the_cluster_is_rebuilt_on_newcomers() {
     let churn = random(0.2, DAY / 3, Some(700 * DAY));
     let [_, middle, _] = Model { files: 1, ..model("2+3", 5, churn) }.rare_by(200).unwrap().yearly_loss();

@@ -313,6 +313,7 @@ fn fill(club: &mut Club, rng: &mut StdRng) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_ten_thousand_histories_no_join_harms_and_no_change_weakens() {
     let pairs = [[500, 500], [4000, 300], [1000, 2000]].map(|sizes| SignedClub::of(&sizes).club());
     let mut moves = 0;

@@ -172,6 +172,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn heads_never_outgrow_a_message_and_none_that_is_held_is_dropped() {
     // Concurrent heads of about 70 KB each, as vaults with thousands of device numbers have.
     let large = |number: u64| {

@@ -265,6 +265,7 @@ fn head_replicas_leave_a_quorum_when_a_zone_goes() {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn a_ring_that_follows_another_is_as_if_made_anew(
         [before, after] in [0, 1].map(|_| vec((0..20u64, 0..4u64, 0..3usize), 0..20)),
     ) {

@@ -15,8 +15,8 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme};
 use potluck_tests::family::club::Club;
 use potluck_tests::family::generated;
+use potluck_tests::http::get;
 use potluck_tests::process::{Processes, quick};
-use potluck_tests::prometheus::get;
 use serde_json::Value;
 
 use super::load::{bounded, plain};

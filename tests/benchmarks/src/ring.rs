@@ -180,6 +180,7 @@ mod tests {
 
     /// Choosing a ring must not cost balance.
     #[test]
+    #[ignore = "slow"]
     fn the_ring_is_as_even_as_rendezvous_hashing_and_moves_no_more_than_it_must() -> anyhow::Result<()> {
         for figure in run(Effort::Quick)?.into_iter().filter(|figure| figure.unit.is_empty()) {
             let ratio = figure.value / figure.floor.unwrap_or(f64::NAN);

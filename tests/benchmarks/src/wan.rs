@@ -174,6 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_line_that_loses_packets_and_falls_silent_is_used_all_the_same() {
         let line = Line { falls_silent: true, ..Line::new(80, 0.01) };
         for seed in SEEDS {

@@ -49,6 +49,7 @@ fn each_target_takes_its_seeds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn typed_text_is_taken_with_a_slip_at_any_place() {
     let slips = ["", "ü", "\u{a0}", "\n", "@", ":", ".", "-", "\"", "99999999999999999999"];
     for seed in fs::read_dir(folder("typed")).unwrap() {

@@ -5,6 +5,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -22,28 +23,6 @@ const SLICE: Duration = Duration::from_millis(20);
 
 /// Longest output that is read back, in bytes.
 const OUTPUT_LIMIT: u64 = 64 << 20;
-
-/// The program under test: `POTLUCK_BIN`, or the `potluck` from the same build as this executable.
-///
-/// A file called `potluck-node` works too. It has only the node's commands, without the `node` prefix.
-///
-/// # Errors
-/// The program is missing. The error says how to build it.
-pub fn program() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("POTLUCK_BIN").map(PathBuf::from) {
-        ensure!(path.is_file(), "POTLUCK_BIN names {}, which is not a file", path.display());
-        return Ok(path);
-    }
-    let own = std::env::current_exe().context("this executable cannot be found")?;
-    // Benchmarks are in the program's folder, tests one level deeper.
-    let found = own.ancestors().skip(1).take(2).map(|folder| folder.join("potluck")).find(|path| path.is_file());
-    found.with_context(|| {
-        format!(
-            "there is no potluck beside {}: build it with 'cargo build --release', or set POTLUCK_BIN",
-            own.display()
-        )
-    })
-}
 
 /// A process's resource use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -136,6 +115,18 @@ impl Running {
         let text = describe(command);
         let child = command.spawn().with_context(|| format!("{text} cannot be started"))?;
         Ok(Self { command: text, child, out, err, began: Instant::now(), used: Used::default() })
+    }
+
+    /// What a captured process has written to standard output so far.
+    ///
+    /// # Errors
+    /// Its output is not kept, or is no text.
+    pub fn output(&self) -> Result<String> {
+        let file = self.out.as_ref().context("its output is not kept")?;
+        let mut bytes = vec![0; file.metadata()?.len().min(OUTPUT_LIMIT).try_into()?];
+        // The process writes at this file's position, which must not move.
+        file.read_exact_at(&mut bytes, 0)?;
+        Ok(String::from_utf8(bytes)?)
     }
 
     fn pid(&self) -> Result<Pid> {

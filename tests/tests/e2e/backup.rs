@@ -1,5 +1,7 @@
 //! Backups with real processes: a restore matches the original in every attribute, and nothing is stored twice.
 
+mod mounts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -12,7 +14,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use potluck_node::config::Settings;
-use potluck_tests::mount::{Mounted, skipped};
 use potluck_tests::process::{Client, Done, Processes, quick};
 use potluck_tests::vaults::noise;
 use rand::rngs::StdRng;
@@ -225,6 +226,7 @@ fn what_was_backed_up_comes_back_with_all_that_it_was() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_device_does_what_the_owner_lets_it_do() {
     let (cluster, owner) = cluster();
     let source = cluster.path("source");
@@ -345,73 +347,9 @@ fn an_interrupted_backup_goes_on_where_it_was() {
     assert!(fs::read(copy).unwrap() == bytes);
 }
 
-#[test]
-fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
-    let (cluster, client) = cluster();
-    let source = cluster.path("source");
-    let (many, shown) = (source.join("many"), source.join("shown"));
-    fs::create_dir_all(&many).unwrap();
-    fs::create_dir(&shown).unwrap();
-    let source = source.canonicalize().unwrap();
-    let photo = noise(3, 3 * MIB);
-    fs::write(source.join("photo"), &photo).unwrap();
-    (0..300).for_each(|number| fs::write(many.join(number.to_string()), "small").unwrap());
-    let backup =
-        || objects(&client.run(["backup", "--json", source.to_str().unwrap()]).unwrap().ok().unwrap()).remove(0);
-    backup();
-
-    let is_mounted = || fs::metadata(&shown).unwrap().dev() != fs::metadata(&source).unwrap().dev();
-    let mount = || {
-        let mut mount = client.start(["mount", "--snapshot", "latest", shown.to_str().unwrap()]).unwrap();
-        cluster.until("the vault is mounted", PATIENCE, |_| Ok(is_mounted() || !mount.is_alive())).unwrap();
-        mount
-    };
-    let mut first = mount();
-    if !is_mounted() {
-        let why = first.wait(PATIENCE).unwrap().fails(FAILED, &["cannot be mounted"]).unwrap();
-        return skipped("a mounted vault", &anyhow::anyhow!(why));
-    }
-    let root = shown.join(source.strip_prefix("/").unwrap());
-    assert!(fs::read(root.join("photo")).unwrap() == photo);
-    assert_eq!(fs::read_dir(root.join("many")).unwrap().count(), 300);
-    assert!(fs::write(root.join("new"), "").is_err() && !root.join("missing").exists());
-    let again = backup();
-    assert_eq!((&again["new"], &again["gone"]), (&0.into(), &0.into()), "{again}");
-
-    // A mount in use ends only at a second Ctrl-C.
-    let held = File::open(root.join("photo")).unwrap();
-    let end = |_: &Processes| Ok(!first.is_alive() || first.interrupt().is_err());
-    cluster.until("Ctrl-C has ended the mount", PATIENCE, end).unwrap();
-    let done = first.wait(PATIENCE).unwrap().ok().unwrap();
-    assert!(done.err.contains("another Ctrl-C") && !is_mounted(), "{done}");
-    drop(held);
-
-    let second = mount();
-    assert!(Command::new("fusermount3").arg("-u").arg(&shown).status().unwrap().success());
-    second.wait(PATIENCE).unwrap().ok().unwrap();
-
-    // Files on an unmounted disk do not count as deleted.
-    let disk = match Mounted::tmpfs(source.join("disk"), 1) {
-        Ok(disk) => disk,
-        Err(error) => return skipped("a disk that is not mounted", &error),
-    };
-    fs::write(disk.path().join("film"), "seen").unwrap();
-    backup();
-    let place = disk.path().to_owned();
-    drop(disk);
-    let words = ["backup", "--json", source.to_str().unwrap()];
-    for _ in 0..2 {
-        let done = client.run(words).unwrap();
-        assert!(done.code == Some(3) && done.err.contains("is its disk not mounted"), "{done}");
-        assert_eq!(objects(&done)[0]["gone"], 0, "{done}");
-        fs::write(place.join("other"), "").unwrap();
-    }
-    let done = client.run(words.into_iter().chain(["--disk-gone", place.to_str().unwrap()])).unwrap().ok().unwrap();
-    assert_eq!(objects(&done)[0]["gone"], 1);
-}
-
 /// Devices and foreign owners are covered only when the test runs as root.
 #[test]
+#[ignore = "slow"]
 fn a_backup_survives_an_outage_and_keeps_rare_file_types() {
     let (cluster, client) = cluster();
     let source = cluster.path("source");
@@ -497,6 +435,7 @@ fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
 
 /// 'latest' never picks an interrupted snapshot, or one dated by a wrong clock.
 #[test]
+#[ignore = "slow"]
 fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     let (cluster, client) = cluster();
     let (films, notes) = (cluster.path("films"), cluster.path("notes"));
@@ -638,6 +577,7 @@ impl Restless {
 
 /// Snapshots stay exact while the folder changes and clients and nodes are killed.
 #[test]
+#[ignore = "slow"]
 fn thirty_snapshots_stay_as_they_were() {
     let (mut cluster, client) = cluster();
     let root = cluster.path("source");
@@ -694,6 +634,7 @@ fn write_source(path: &Path, rng: &mut StdRng) -> u64 {
 /// The second backup of a large source tree reads only changed files, and both snapshots restore. `POTLUCK_TREE_FILES`
 /// sets the number of files: see `tests/soak`.
 #[test]
+#[ignore = "slow"]
 fn a_source_tree_is_backed_up_again_after_changes() {
     let files: usize = std::env::var("POTLUCK_TREE_FILES").map_or(3_000, |text| text.parse().unwrap());
     let (cluster, client) = cluster();
@@ -747,6 +688,7 @@ fn a_source_tree_is_backed_up_again_after_changes() {
 
 /// Corrupts the first backup in the log of a single node. The second backup has rewritten part of the tree.
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_with_a_damaged_tree_restores_the_rest() {
     let mut cluster = Processes::found(quick()).unwrap();
     let client = cluster.client("client");

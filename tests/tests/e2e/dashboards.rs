@@ -24,6 +24,7 @@ use potluck_tests::{
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn promtool_accepts_configurations_and_rules() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name| folder.path().join(name);
@@ -42,6 +43,7 @@ fn cases() -> std::io::Result<Vec<PathBuf>> {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn alerts_fire_when_they_should_and_only_then() {
     cases().unwrap().iter().for_each(|file| promtool(["test", "rules"], file).unwrap());
 }
@@ -105,6 +107,7 @@ impl Page for Busy {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn a_real_prometheus_answers_every_query_about_a_node() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let listen = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -5,7 +5,9 @@
 mod backup;
 mod checkpoint;
 mod dashboards;
+mod gateway;
 mod hostile;
+mod metrics;
 mod monitoring;
 mod nodes;
 mod store;

@@ -11,8 +11,9 @@ use anyhow::{Context, Result, ensure};
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::metrics::Metrics;
 use potluck_tests::dashboard::{alerts, cluster_gauges, dashboard, deploy, expand, faults, records, rule_file};
+use potluck_tests::http::get;
 use potluck_tests::process::{Client, Processes, quick};
-use potluck_tests::prometheus::{Prometheus, get};
+use potluck_tests::prometheus::Prometheus;
 use serde_json::Value;
 
 /// Longest wait for anything, on a busy machine.
@@ -186,6 +187,7 @@ fn cluster_with_a_backup() -> Result<(Processes, Client)> {
 }
 
 #[test]
+#[ignore = "needs Prometheus"]
 fn every_place_gives_the_same_true_answer() -> Result<()> {
     let (mut nodes, owner) = cluster_with_a_backup()?;
     let watch = Watch::start(&nodes, owner)?;

@@ -65,6 +65,7 @@ fn only_a_good_token_admits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_come_and_go_and_bear_noise() {
     let mut cluster = Processes::found(quick()).unwrap();
     cluster.grow(3, 3).unwrap();
@@ -129,6 +130,7 @@ fn nodes_come_and_go_and_bear_noise() {
 
 /// Nodes are slowed, killed, paused, moved to another address and wiped, with overlaps.
 #[test]
+#[ignore = "slow"]
 fn what_is_stored_bears_nodes_that_die_sleep_and_move() {
     let mut cluster = Processes::found(quick()).unwrap();
     cluster.grow(12, 12).unwrap();
@@ -185,6 +187,7 @@ fn partition(what: &str, one: &[usize], other: &[usize]) {
 
 /// The test reruns itself in its own network namespace, if the system allows, so that it can partition the network.
 #[test]
+#[ignore = "needs iproute2"]
 fn a_cut_network_grows_together_again() {
     const INSIDE: &str = "POTLUCK_TEST_NAMESPACE";
     if std::env::var_os(INSIDE).is_none() {
@@ -199,7 +202,9 @@ fn a_cut_network_grows_together_again() {
         }
         let this = std::env::current_exe().unwrap();
         let name = "nodes::a_cut_network_grows_together_again";
-        let done = unshare(&[this.as_ref(), "--exact".as_ref(), name.as_ref(), "--nocapture".as_ref()]).unwrap();
+        let done =
+            unshare(&[this.as_ref(), "--ignored".as_ref(), "--exact".as_ref(), name.as_ref(), "--nocapture".as_ref()])
+                .unwrap();
         let told = [done.stdout, done.stderr].concat();
         let told = String::from_utf8_lossy(&told);
         assert!(done.status.success() && told.contains("1 passed"), "{told}");

@@ -233,6 +233,7 @@ impl Machine {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_loses_nothing_that_was_acknowledged() {
     let seed = Seed::of("a_power_cut_loses_nothing_that_was_acknowledged");
     let mut machine = match Machine::new() {
@@ -258,6 +259,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
 
 /// Shows that the previous test can fail.
 #[test]
+#[ignore = "needs root"]
 fn without_syncs_a_power_cut_loses_what_was_acknowledged() {
     let seed = Seed::of("without_syncs_a_power_cut_loses_what_was_acknowledged");
     let mut rng = StdRng::seed_from_u64(seed.seed);
@@ -370,6 +372,7 @@ fn filled(seed: &Seed, folder: &Path, segment_bytes: u64) -> Option<(Small, Vec<
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_takes_no_puts_and_keeps_all_else() {
     let seed = Seed::of("a_full_disk_takes_no_puts_and_keeps_all_else");
     let folder = tempfile::tempdir().unwrap();
@@ -407,6 +410,7 @@ fn a_full_disk_takes_no_puts_and_keeps_all_else() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn deletions_leave_compaction_its_space() {
     let seed = Seed::of("deletions_leave_compaction_its_space");
     let folder = tempfile::tempdir().unwrap();
@@ -431,6 +435,7 @@ fn fill(path: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn killed_on_a_full_disk_it_keeps_what_it_acknowledged() {
     let seed = Seed::of("killed_on_a_full_disk_it_keeps_what_it_acknowledged");
     let folder = tempfile::tempdir().unwrap();

@@ -15,6 +15,7 @@ use potluck_node::store::segments::format::{BLOCK, Kind, RecordHeader};
 use potluck_proto::human::Span;
 use potluck_tests::mount::{Mounted, skipped};
 use potluck_tests::process::{Client, Processes, quick};
+use potluck_tests::turn::Turn;
 use potluck_tests::vaults::noise;
 
 /// Longest wait for anything, on a busy machine.
@@ -83,6 +84,7 @@ fn half_a_put(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_vault_bears_what_goes_wrong() {
     // Scrub looks at every shard within seconds.
     let scrubbing = Settings { scrub_time: Some(Span(Duration::from_secs(2))), ..quick() };
@@ -301,6 +303,7 @@ fn too_few_nodes(cluster: &mut Processes, client: &Client, source: &str, small: 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_leaves_the_shards_to_others() {
     let mut cluster = Processes::found(quick()).unwrap();
     let disk = match Mounted::tmpfs(cluster.path("small-disk"), 16) {
@@ -333,7 +336,9 @@ fn a_full_disk_leaves_the_shards_to_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_walk_through_of_the_manual_works() {
+    let _turn = Turn::take("the ports of the manual").unwrap();
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/manual/advanced/by-hand.md");
     let text = fs::read_to_string(page).unwrap();
     let (_, behind) = text.split_once("```bash\n").unwrap();
@@ -388,15 +393,16 @@ head -c 1234 /dev/urandom >photos/one
 "$examples/first_backup" | grep ' has 1234 bytes$'
 "#;
 
-/// `cargo test --workspace --no-run` builds them beside this test's folder.
 #[test]
+#[ignore = "slow"]
 fn the_examples_work() {
-    let examples = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples");
+    let examples = potluck_tests::process::build_folder().unwrap().join("examples");
     let script = format!("examples='{}'{EXAMPLES}", examples.display());
     potluck_tests::process::run_script(&script, PATIENCE).unwrap().ok().unwrap();
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_demo_ends_well_and_leaves_a_cluster_that_works() {
     potluck_tests::process::run_script(DEMO, PATIENCE).unwrap().ok().unwrap();
 }

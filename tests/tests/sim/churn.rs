@@ -13,6 +13,7 @@ const EVENTFUL: u64 = 7;
 /// Runs `POTLUCK_CHURN_SEEDS` seeds, starting at `POTLUCK_SIM_SEED`, one on each core. `POTLUCK_CHURN_WEEKS` runs that
 /// many weeks with default settings instead: see `tests/soak`.
 #[test]
+#[ignore = "slow"]
 fn some_are_always_away_and_nothing_is_lost() {
     let given = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
     let (soak, weeks): (Option<u64>, _) = (given("POTLUCK_CHURN_SEEDS"), given("POTLUCK_CHURN_WEEKS"));
@@ -79,6 +80,7 @@ fn one_seed(seed: u64, churn: Churn) {
 /// A failure must be reproducible from its seed.
 #[test]
 #[cfg(tokio_unstable)]
+#[ignore = "slow"]
 fn the_same_seed_gives_the_same_run() {
     const SEED: u64 = 5;
     let run = || {

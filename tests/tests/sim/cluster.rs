@@ -130,6 +130,7 @@ fn nodes_declared_lost_are_looked_for_too() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_stays_away_is_declared_lost_until_it_returns() {
     // Wrong clocks on two nodes must not matter.
     const YEARS_50: i64 = 50 * 365 * 86_400_000;
@@ -424,6 +425,7 @@ fn two_that_lost_sight_of_each_other_do_not_doubt_for_ever() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_says_goodbye_is_soon_down_for_all() {
     // Also with latency so high that an answer arrives after its sender has stopped.
     let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::homes() };
@@ -474,6 +476,7 @@ fn tell(core: &Core, from: NodeId, said: &[foca::Member<Life>]) {
 
 /// A lying node must not make the others count on a dead node's shards.
 #[test]
+#[ignore = "slow"]
 fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
@@ -506,6 +509,7 @@ fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
 
 /// Gossip addressed to a false incarnation goes unanswered, and the node itself declares that incarnation over.
 #[test]
+#[ignore = "slow"]
 fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
@@ -533,6 +537,7 @@ async fn gossip(cluster: &SimCluster) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_with_one_key_are_noticed_and_all_is_quiet_once_one_stops() {
     for orderly in [true, false] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {

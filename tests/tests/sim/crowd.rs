@@ -13,6 +13,7 @@ use potluck_tests::vaults::{another, compare, create, noise, store};
 use crate::{seconds, seed};
 
 #[test]
+#[ignore = "slow"]
 fn among_ten_thousand_a_node_joins_a_vault_is_recovered_and_only_changes_travel() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
         let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();

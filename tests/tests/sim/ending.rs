@@ -73,6 +73,7 @@ fn a_vault_that_its_owner_deletes_gives_its_space_back_and_can_be_used_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;

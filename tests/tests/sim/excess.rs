@@ -76,6 +76,7 @@ fn moved(cluster: &SimCluster) -> [u64; 2] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_offers_less_than_it_holds_hands_on_what_is_too_much() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 8, 60).await;
@@ -107,6 +108,7 @@ fn a_node_that_offers_less_than_it_holds_hands_on_what_is_too_much() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn where_no_other_node_can_take_it_the_status_says_so_and_nothing_moves() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 4, 20).await;

@@ -8,6 +8,7 @@ use super::{seconds, seed};
 
 /// The vault has 4,100 stripes, 2,000 chunk lists, and 10 MB of metadata.
 #[test]
+#[ignore = "slow"]
 fn the_work_follows_what_has_changed() {
     sim::run(seed(), between(), seconds(86_400), async |network| {
         let family = Family::new(network, seed(), FILES / 100, Lists::InSpine).await.unwrap();
@@ -31,6 +32,7 @@ fn the_work_follows_what_has_changed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sample_proves_only_what_it_reads() {
     sim::run(seed(), between(), seconds(86_400), async |network| {
         let family = Family::new(network, seed(), FILES / 100, Lists::Scattered).await.unwrap();
@@ -43,6 +45,7 @@ fn a_sample_proves_only_what_it_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_what_a_copy_lacks_crosses_the_line() {
     sim::run(seed(), between(), seconds(86_400), async |network| {
         let family = Family::new(network, seed(), FILES / 1000, Lists::InSpine).await.unwrap();
@@ -57,6 +60,7 @@ fn only_what_a_copy_lacks_crosses_the_line() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn vanished_files_and_gaps_cost_the_line_little() {
     sim::run(seed(), between(), seconds(86_400), async |network| {
         let mut family = Family::new(network, seed(), FILES / 1000, Lists::InSpine).await.unwrap();

@@ -36,6 +36,7 @@ fn is_whole(cluster: &SimCluster) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_byte_leaves_the_house_once_and_half_of_them_never_come_back_in() {
     among(5, Settings::default(), async |homes| {
         let file = noise(1, 39 << 20);
@@ -102,6 +103,7 @@ fn a_backup_goes_on_while_two_of_five_sleep() {
 
 /// An hour takes ten seconds here.
 #[test]
+#[ignore = "slow"]
 fn sleep_costs_no_repair_and_a_loss_little_more_than_it_must() {
     let three_days = Some(Span(seconds(720)));
     let settings = Settings { repair_lazy_after: three_days, lost_after: three_days, ..Settings::default() };
@@ -156,6 +158,7 @@ fn machines_leave_wide_stripes_until_no_shard_would_be_spare() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_disk_rests_for_hours() {
     among(2, Settings::default(), async |homes| {
         homes.store("file", &noise(1, 200_000)).await.unwrap();

@@ -41,6 +41,7 @@ async fn put(objects: &Objects, key: &str, bytes: &[u8]) -> Result<(), ObjectErr
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_prune_takes_neither_a_running_upload_nor_bytes_that_come_again() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, objects, other) = founded(network).await;
@@ -82,6 +83,7 @@ fn callers_share_commits_and_one_that_hangs_up_harms_no_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_view_is_the_newest_or_none_and_a_refusal_rests_on_what_is_stored() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, objects, other) = founded(network).await;
@@ -153,6 +155,7 @@ fn beside_large_uploads(helper_budget: Option<ByteSize>) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn on_a_slow_line_small_requests_go_first_and_large_ones_in_turn() {
     let used = beside_large_uploads(None);
     // The small files take a tenth here, and the last stripe's helper needs as long again for so few bytes.
@@ -160,12 +163,14 @@ fn on_a_slow_line_small_requests_go_first_and_large_ones_in_turn() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_holds_where_no_node_helps() {
     let used = beside_large_uploads(Some(ByteSize(0)));
     assert!(used > 0.35, "{used}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_files_and_small_ones_share_one_quota() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, objects, other) = founded(network).await;

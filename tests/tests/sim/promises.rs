@@ -22,6 +22,7 @@ use potluck_tests::life::{self, Tally};
 use potluck_tests::process::run_script;
 use potluck_tests::shards::{ready, whole};
 use potluck_tests::sim::{self, NetConfig, Network};
+use potluck_tests::turn::Turn;
 use potluck_tests::vaults::{
     self, another, compare, have_settled, noise, prune, put, remove, store, swept, try_store, used,
 };
@@ -346,6 +347,7 @@ fn nothing_stalls_in_silence() {
 /// Covers stored data, commands and flags. Mixing old and new nodes needs the old program: see `tests/run released`.
 #[test]
 fn upgrades_break_nothing() {
+    let _turn = Turn::take("the ports of the released nodes").unwrap();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
     let script = format!(
         "set -e; for archive in {folder:?}/*.tar.gz; do (cd $(mktemp -dp .); {folder:?}/open \"$archive\"); done"

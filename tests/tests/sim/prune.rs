@@ -35,6 +35,7 @@ async fn founded(network: Network) -> (SimCluster, Session) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn space_comes_back_after_its_time_in_the_trash() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
@@ -98,6 +99,7 @@ async fn age(cluster: &mut SimCluster, by: Duration) {
 
 /// An oversized backup fills the cluster. Once pruned, it stays in the trash for a day instead of a week.
 #[test]
+#[ignore = "slow"]
 fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = vaults::founded(network, seed(), quick(), 8, 4).await;
@@ -170,6 +172,7 @@ fn a_node_that_is_full_of_trash_still_counts_as_giving_its_space() {
 
 /// 'potluck undelete' reads pruned data when it lists snapshots.
 #[test]
+#[ignore = "slow"]
 fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, session) = founded(network).await;
@@ -187,6 +190,7 @@ fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn half_dead_stripes_are_rewritten() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, session) = founded(network).await;
@@ -207,6 +211,7 @@ fn half_dead_stripes_are_rewritten() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_writer_who_slept_through_three_prunes_loses_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
@@ -240,6 +245,7 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
 
 /// The laptop's cache lists chunks that the vault no longer has.
 #[test]
+#[ignore = "slow"]
 fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
@@ -272,6 +278,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
 
 /// Concurrent prunes may use the same sweep number. Nodes follow either, so the data of both must survive.
 #[test]
+#[ignore = "slow"]
 fn two_prunes_at_once_lose_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
@@ -329,6 +336,7 @@ impl<F: Future> Future for Mortal<F> {
 
 /// The pruning machine dies a little later in each round, while another device writes and nodes come and go.
 #[test]
+#[ignore = "slow"]
 fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back() {
     const ROUNDS: usize = 9;
     const NAMES: &str = "abcdefghijklmnopqrstuvwxyz";
@@ -411,6 +419,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_was_forgotten_is_found_behind_hundreds_of_commits() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (_cluster, session) = founded(network).await;
@@ -431,6 +440,7 @@ fn what_was_forgotten_is_found_behind_hundreds_of_commits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (_cluster, session) = founded(network).await;

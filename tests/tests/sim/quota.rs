@@ -55,6 +55,7 @@ async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShar
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         const LEN: usize = 12 << 20;
@@ -115,6 +116,7 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_quota_below_what_is_stored_locks_no_vault() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut sim = three_small_nodes(network).await;
@@ -154,6 +156,7 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_data() {
     sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
         const LEN: usize = 4 << 20;

@@ -14,6 +14,7 @@ fn a_line_gives_no_more_than_its_shard_of_each_stripe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_uses_all_lines_and_leaves_one_that_turns_slow() {
     sim::run(seed(), between(), seconds(3600), async |network| {
         let mut friends = Friends::new(network, seed(), 5).await.unwrap();

@@ -154,6 +154,7 @@ fn in_a_club(seed: u64, story: impl AsyncFnOnce(&mut SimCluster, Session)) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_recovery_overwrites_nothing_and_ends_only_when_all_is_back() {
     for seed in (0..4).map(|number| seed() + number) {
         in_a_club(seed, async |cluster, lost| live(cluster, lost, &mut StdRng::seed_from_u64(seed)).await);

@@ -1,12 +1,14 @@
 //! Shards on the simulated network: put, lose nodes, repair, read; damage, partitions, return, leaving.
 
+mod alerts;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::AuditResult;
 use potluck_node::policy::rota::{CYCLE, INTERVAL};
-use potluck_node::store::{Check, ShardKey, ShardState};
+use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
@@ -68,6 +70,7 @@ fn count(cluster: &SimCluster, of: impl Fn(&StatusReply) -> u64) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn m_nodes_die_with_their_disks_twice_and_nothing_is_lost() {
     let config = NetConfig { loss: 0.01, ..NetConfig::homes() };
     sim::run(seed(), config, LIMIT, |network| async move {
@@ -86,6 +89,7 @@ fn m_nodes_die_with_their_disks_twice_and_nothing_is_lost() {
 /// The repair queue takes so long that other holders of a stripe step in. Still, little is rebuilt twice and no node
 /// exceeds its budget.
 #[test]
+#[ignore = "slow"]
 fn what_one_node_repairs_no_other_does() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let scheme = Scheme::new(4, 2).unwrap();
@@ -126,6 +130,7 @@ fn what_one_node_repairs_no_other_does() {
 /// Two homes hold duplicates, and another node must send a shard home. It sends it once, although it remembers only
 /// that each home holds some shard, and although that home once failed to prove this one.
 #[test]
+#[ignore = "slow"]
 fn what_is_sent_home_is_not_sent_again_and_again() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         // A copy stays until its home has been up this long.
@@ -158,6 +163,7 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
 
 /// When repair becomes possible after a long outage, later holders still wait for their turn.
 #[test]
+#[ignore = "slow"]
 fn what_can_be_repaired_again_is_repaired_by_one() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, seed(), 9, 9, quick()).await;
@@ -181,6 +187,7 @@ fn what_can_be_repaired_again_is_repaired_by_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_moves_to_a_new_node_is_told_while_it_does() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let settings = Settings { background_budget: Some(ByteSize(256 << 10)), ..quick() };
@@ -198,6 +205,7 @@ fn what_moves_to_a_new_node_is_told_while_it_does() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_a_stripe_lacks_is_rebuilt_from_one_read() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let scheme = Scheme::new(4, 4).unwrap();
@@ -242,6 +250,7 @@ fn no_zone_gets_more_than_it_should_while_a_node_is_away() {
 
 /// More than m holders of a stripe are evicted at once. Repair still reads their shards.
 #[test]
+#[ignore = "slow"]
 fn what_evicted_nodes_hold_is_rebuilt_from() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
@@ -269,6 +278,7 @@ fn what_evicted_nodes_hold_is_rebuilt_from() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn damaged_shards_are_never_data_and_are_repaired() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 12).await;
@@ -290,6 +300,7 @@ fn damaged_shards_are_never_data_and_are_repaired() {
 /// Every shard on two of five nodes is damaged. After repair exactly one node looks after each stripe, because nodes
 /// excluded for failed proofs are asked for their holdings again.
 #[test]
+#[ignore = "slow"]
 fn after_all_was_damaged_each_stripe_is_counted_once() {
     // With some of these seeds, one node is excluded while another repairs.
     let first = sim::seed(1);
@@ -346,6 +357,7 @@ fn a_whole_stripe_is_counted_once_although_its_first_holder_has_failed_an_audit(
 }
 
 #[test]
+#[ignore = "slow"]
 fn below_k_is_an_error_that_names_numbers_and_ends_when_holders_return() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 8).await;
@@ -370,6 +382,7 @@ fn below_k_is_an_error_that_names_numbers_and_ends_when_holders_return() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_returns_gets_its_shards_back_and_copies_are_given_up_after_proof() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
@@ -398,6 +411,7 @@ fn a_node_that_returns_gets_its_shards_back_and_copies_are_given_up_after_proof(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leaving_node_is_emptied_and_says_when_it_has_left() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
@@ -416,6 +430,7 @@ fn a_leaving_node_is_emptied_and_says_when_it_has_left() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_leaves_also_where_the_next_home_of_what_it_holds_is_full() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
@@ -433,6 +448,7 @@ fn a_node_leaves_also_where_the_next_home_of_what_it_holds_is_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_a_node_says_it_holds_does_not_count_once_it_has_failed_to_prove_others() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 12).await;
@@ -452,6 +468,7 @@ fn what_a_node_says_it_holds_does_not_count_once_it_has_failed_to_prove_others()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_minority_cut_off_trashes_nothing_and_the_rest_goes_on() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 12).await;
@@ -495,6 +512,7 @@ fn homes(cluster: &SimCluster, stripe: &StripeId) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_upload_under_way_is_not_repaired() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, mut writer) = stored(network, 12).await;
@@ -509,6 +527,7 @@ fn an_upload_under_way_is_not_repaired() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_returns_rebuilds_nothing_before_it_has_found_the_others() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 14).await;
@@ -529,6 +548,7 @@ fn a_node_that_returns_rebuilds_nothing_before_it_has_found_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_that_starts_again_rebuilds_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 14).await;
@@ -548,6 +568,7 @@ fn a_cluster_that_starts_again_rebuilds_nothing() {
 
 /// Restarting the other nodes does not trigger repair of a sleeping node's shards.
 #[test]
+#[ignore = "slow"]
 fn a_restart_does_not_forget_what_sleepers_keep() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(2400))));
@@ -621,6 +642,7 @@ fn every_shard_is_audited_when_its_turn_comes() {
 
 /// The other nodes' holdings are already known, so only the returning node is asked.
 #[test]
+#[ignore = "slow"]
 fn only_a_returning_node_is_asked_what_it_holds() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         // Keep routine queries and rebuilds out of the count.
@@ -644,6 +666,7 @@ fn only_a_returning_node_is_asked_what_it_holds() {
 
 /// A sleeping home is no reason to ask every node about a stripe.
 #[test]
+#[ignore = "slow"]
 fn a_starting_node_asks_only_likely_holders() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(3600))));
@@ -672,6 +695,7 @@ fn a_starting_node_asks_only_likely_holders() {
 
 /// The node still gossips, so the others see it as up.
 #[test]
+#[ignore = "slow"]
 fn what_a_node_holds_that_does_not_answer_any_more_is_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 14).await;
@@ -691,6 +715,7 @@ fn what_a_node_holds_that_does_not_answer_any_more_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_first_holder_is_not_waited_for_though_the_second_has_just_started() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
@@ -706,6 +731,7 @@ fn a_dead_first_holder_is_not_waited_for_though_the_second_has_just_started() {
 
 /// One holder establishes this by challenges, and the others adopt its result.
 #[test]
+#[ignore = "slow"]
 fn every_holder_learns_that_a_stripe_was_whole_once() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, writer) = stored(network, 12).await;
@@ -753,47 +779,5 @@ fn a_node_that_failed_a_proof_may_retry_before_the_shard_is_rebuilt() {
         };
         cluster.until("somebody has asked again", seconds(600), settled).await.unwrap();
         assert_eq!(rebuilt(&cluster), []);
-    });
-}
-
-/// Moves the shard of one node to another behind their backs.
-fn displace(cluster: &SimCluster, stripe: StripeId, from: usize, to: usize) {
-    let (from, to) = (cluster.store(from), cluster.store(to));
-    let key = ShardKey { stripe, index: from.held(&stripe)[0].index };
-    let shard = from.read(key, 0..0, Check::Here).unwrap();
-    to.put(&from.header(&stripe).unwrap(), key.index, &shard.data, &shard.tree, 0).unwrap();
-    from.trash(key, 0).unwrap();
-    assert!(from.delete(key, 0).unwrap());
-}
-
-#[test]
-fn an_alert_asks_far_nodes_only_when_too_few_shards_are_near() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let settings = Settings { lost_after: None, survey_interval: None, ..quick() };
-        let (minute, scheme) = (Duration::from_secs(60), Scheme::new(2, 1).unwrap());
-        let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
-        cluster.grow(10, 10).await.unwrap();
-        cluster.settled(minute).await.unwrap();
-        let (stripe, _) = Writer::admitted(&mut cluster, seed()).await.unwrap().put(scheme, 1000).await.unwrap();
-        let core = |number| cluster.node(number).unwrap().core();
-        let walk = core(0).membership.view().ring.walk_stripe(&stripe, scheme).take(10);
-        let walk: Vec<usize> =
-            walk.iter().map(|id| (0..10).find(|number| cluster.id(*number) == *id).unwrap()).collect();
-        let was_asked = |place: usize| {
-            let metrics = core(walk[place]).metrics.text(minute, minute);
-            !metrics.contains("requests_total{call=\"have_shards\",code=\"ok\"} 0\n")
-        };
-        cluster.until("it is counted", 2 * minute, |_| core(walk[0]).status().stripes_whole == 1).await.unwrap();
-
-        core(walk[0]).alerts.add(stripe);
-        cluster.until("the near nodes are asked", minute, |_| (1..6).all(was_asked)).await.unwrap();
-        assert!(cluster.until("a far node is asked", minute, |_| (6..10).any(was_asked)).await.is_err());
-
-        [(1, 6), (2, 7)].into_iter().for_each(|(from, to)| displace(&cluster, stripe, walk[from], walk[to]));
-        core(walk[0]).alerts.add(stripe);
-        cluster.until("all are asked", Duration::from_secs(5), |_| (6..10).all(was_asked)).await.unwrap();
-        let are_home = |_: &SimCluster| walk[..3].iter().all(|home| !cluster.store(*home).held(&stripe).is_empty());
-        cluster.until("the shards are home", 10 * minute, are_home).await.unwrap();
-        assert!(cluster.running().all(|node| node.core().status().repaired_shards == 0));
     });
 }

@@ -81,6 +81,7 @@ fn write_files(folder: &Path, count: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
     with_vault(async |cluster, session, folder| {
         let (film, bytes) = (folder.join("film"), noise(1, 80 * MB as usize));
@@ -136,6 +137,7 @@ fn the_lists_of_large_files_lie_together_and_end_no_stripe() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
     with_vault(async |cluster, session, folder| {
         write_files(&folder, 150);
@@ -170,6 +172,7 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_check_and_a_restore_go_on_where_they_were() {
     with_vault(async |cluster, session, folder| {
         let (bytes, target) = (noise(1, 100 * MB as usize), cluster.new_folder().unwrap());
@@ -208,6 +211,7 @@ fn a_check_and_a_restore_go_on_where_they_were() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_move_goes_on_inside_a_snapshot_and_a_file() {
     with_vault(async |cluster, from, folder| {
         write_files(&folder, 5);

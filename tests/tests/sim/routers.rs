@@ -281,6 +281,7 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_of_homes_repairs_about_as_fast_as_an_open_one() {
     let first = seed();
     let [open, homes] = [false, true]

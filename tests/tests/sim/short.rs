@@ -190,6 +190,7 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
     // A program up to 0.2 does not name the stripes of its head.
     for (dead, enrolls) in [(3, true), (4, true), (3, false), (4, false)] {
@@ -245,6 +246,7 @@ fn a_shard_that_has_failed_its_audit_is_proved_again_or_rebuilt() {
 
 /// Nodes die one by one. Repair waits, then rebuilds, and finally has too few nodes.
 #[test]
+#[ignore = "slow"]
 fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, 5).await;
@@ -292,6 +294,7 @@ fn a_node_that_is_cut_off_says_so() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, 6).await;
@@ -313,6 +316,7 @@ fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
 
 /// Two nodes are empty, so not full, but offer less than one shard.
 #[test]
+#[ignore = "slow"]
 fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         const DATA: usize = 8 << 20;
@@ -365,6 +369,7 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_tells_what_has_happened_also_after_a_restart() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready(network, 5).await;

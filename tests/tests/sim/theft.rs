@@ -161,6 +161,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
     play(async |mut scene| {
         let (vault, before_ms) = (scene.laptop.vault_id(), scene.laptop.now_ms());
@@ -188,6 +189,7 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
     play(async |mut scene| {
         scene.delete_all().await;
@@ -204,6 +206,7 @@ fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
     play(async |mut scene| {
         let vault = scene.laptop.vault_id();
@@ -225,6 +228,7 @@ fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn of_many_changes_of_the_charter_at_once_none_is_lost() {
     play(async |mut scene| {
         for round in 1..=5 {
@@ -244,6 +248,7 @@ fn of_many_changes_of_the_charter_at_once_none_is_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_history_follows_the_data_to_new_machines() {
     play(async |mut scene| {
         let before_ms = scene.laptop.now_ms();
@@ -295,6 +300,7 @@ fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_faul
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_flood_of_backdated_commits_hides_a_deletion() {
     play(async |mut scene| {
         let other = scene.new_machine().await;
@@ -311,6 +317,7 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_spoiled_head_with_the_greatest_sweep_keeps_nobody_out() {
     play(async |mut scene| {
         let limit =
@@ -325,6 +332,7 @@ fn a_spoiled_head_with_the_greatest_sweep_keeps_nobody_out() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_number() {
     play(async |mut scene| {
         let sweep = prune(&scene.laptop).await;
@@ -344,6 +352,7 @@ fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_nu
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sweep_whose_list_is_withheld_uses_up_none_of_the_delay() {
     play(async |mut scene| {
         assert!(scene.forge(|head| (head.sweep, head.sweep_hash) = (1, Digest([9; 32]))).await);

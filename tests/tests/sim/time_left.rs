@@ -19,6 +19,7 @@ fn rebuilt(cluster: &SimCluster) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_time_that_is_shown_follows_the_lines() {
     sim::run(seed(), between(), seconds(7200), async |network| {
         let settings = Settings { background_budget: Some(ByteSize(6 * LINE)), ..quick() };
@@ -38,6 +39,7 @@ fn the_time_that_is_shown_follows_the_lines() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_line_does_not_hold_up_the_repairs_of_the_others() {
     const SHARD: u64 = 200_000;
     sim::run(seed(), between(), seconds(7200), async |network| {

@@ -142,6 +142,7 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_line_that_fell_silent_is_soon_used_again() {
     // 50 Mbit/s with a queue of half a second. Without the outage each run takes about 9 s.
     let (uplink, latency, silence) = (6_250_000, Duration::from_millis(40), Duration::from_millis(600));

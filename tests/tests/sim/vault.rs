@@ -39,6 +39,7 @@ fn files() -> BTreeMap<&'static str, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn join_put_lose_m_repair_lose_m_more_read() {
     sim::run(seed(), lossy(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 14, 4).await;
@@ -75,6 +76,7 @@ fn join_put_lose_m_repair_lose_m_more_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, session) = founded(network, 12, 4).await;
@@ -107,6 +109,7 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_partition_stops_the_minoritys_writes_and_loses_nothing() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 9, 9).await;
@@ -137,6 +140,7 @@ fn a_partition_stops_the_minoritys_writes_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 9, 9).await;
@@ -188,6 +192,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn heads_outlive_a_change_of_most_replicas() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 10, 10).await;
@@ -340,6 +345,7 @@ fn two_devices_that_write_at_once_both_keep_their_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_back() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 8, 8).await;

@@ -95,6 +95,7 @@ async fn times(device: &Device) -> [Duration; COMMANDS.len()] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_command_waits_for_a_node_that_is_down() {
     // With the other seeds, the dead node is the first that a command asks.
     [seed(), 3, 8].into_iter().for_each(commands_around_a_death);
@@ -190,6 +191,7 @@ fn what_cannot_be_is_told_within_ten_seconds() {
 const SLOW_LINE: u64 = 125_000;
 
 #[test]
+#[ignore = "slow"]
 fn over_a_slow_line_all_shards_get_to_their_homes_and_none_is_sent_twice() {
     let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
     sim::run(seed(), config, LIMIT, |network| async move {

@@ -15,6 +15,7 @@ const DELAY_MS: u64 = 10;
 proptest! {
     /// Each update needs any stripes, comes after any time, also backwards, and may end before its state.
     #[test]
+    #[ignore = "slow"]
     fn every_state_keeps_its_stripes(updates in vec((btree_set(0..8u8, 0..5), -5..9i64, 0..4u8), 1..25)) {
         let top = tempfile::tempdir().unwrap();
         let copy = CopyFolder::begin(&top.path().join("copy"), VaultId([1; 32])).unwrap();

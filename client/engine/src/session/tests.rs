@@ -516,6 +516,7 @@ async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_quorum_that_has_not_settled_and_tells_less_than_was_seen_is_not_built_upon() {
     let setup = Setup::new().await;
     setup.put("a").await;

@@ -100,6 +100,7 @@ impl Volume {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no_conflict() {
     let seed = std::env::var("POTLUCK_SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");

@@ -291,6 +291,7 @@ impl Model for Shards {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_deletes_the_last_copy() {
     // Sleepers combined with a loss or with late trashing pass too, but take ten to twenty times as long. With a small
     // node, this depth lets two nodes each drop and delete its copy in favour of the other's. A depth of 0 is

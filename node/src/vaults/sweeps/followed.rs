@@ -240,6 +240,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn no_order_of_sweeps_and_restarts_condemns_a_stripe_early_or_never() {
         World::default().explore(7);
     }

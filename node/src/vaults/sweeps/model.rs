@@ -353,6 +353,7 @@ impl Model for Rules {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_deletes_what_an_acknowledged_state_needs() {
     let checked = Rules::Sound.checker().threads(2).spawn_bfs().join();
     println!("{} states", checked.unique_state_count());
@@ -360,6 +361,7 @@ fn no_order_of_events_deletes_what_an_acknowledged_state_needs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn broken_rules_are_found_to_lose_data() {
     for rules in [Rules::WithoutHold, Rules::Hearsay] {
         let checked = rules.checker().threads(2).spawn_bfs().join();

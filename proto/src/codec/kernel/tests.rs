@@ -135,6 +135,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn what_the_crate_encodes_every_level_encodes_and_rebuilds(
         ((k, m), present, wanted) in losses(),
         len in len().prop_map(|len| len.max(1)),

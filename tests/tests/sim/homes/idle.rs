@@ -37,6 +37,7 @@ async fn heads(cluster: &SimCluster, number: usize, vault: VaultId) -> Vec<Bytes
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_replicas_send_little_and_one_that_was_cut_off_catches_up_within_a_minute() {
     among(6, async |mut cluster| {
         let mut sessions = Vec::new();

@@ -90,6 +90,7 @@ fn what_an_older_image_lacks_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn segments_that_are_deleted_are_saved_or_rebuilt() {
     for is_running in [false, true] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -122,6 +123,7 @@ fn segments_that_are_deleted_are_saved_or_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn holders_that_are_wiped_right_after_a_commit_are_missed() {
     for wiped in [3, 4] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -139,6 +141,7 @@ fn holders_that_are_wiped_right_after_a_commit_are_missed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_loss_is_not_hidden_by_the_end_of_its_last_holder() {
     for last in 0..4 {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -157,6 +160,7 @@ fn a_loss_is_not_hidden_by_the_end_of_its_last_holder() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_it_is_pruned() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 9, "2+2").await;
@@ -189,6 +193,7 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
 }
 
 #[test]
+#[ignore = "slow"]
 fn as_many_sleepers_as_a_stripe_has_holders_leave_no_doubt() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 9, "1+1").await;
@@ -251,6 +256,7 @@ fn no_answer_right_after_a_commit_is_too_good() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_count_goes_on_while_one_repair_takes_minutes() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, mut writer) = ready_within(network, 5, 64 << 10).await;
@@ -270,6 +276,7 @@ fn the_count_goes_on_while_one_repair_takes_minutes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_zone_that_must_not_fail_is_named() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();

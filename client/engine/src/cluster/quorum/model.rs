@@ -555,6 +555,7 @@ const ONCE: Bounds = Bounds { falls: 1, slow: 1, losses: 1, copies: 0 };
 
 /// One node fails and returns, and one answer is lost.
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
     let bounds = Bounds { slow: 0, ..ONCE };
     let all = Replicas { bounds, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
@@ -563,6 +564,7 @@ fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_makes_a_replica_that_settles_step_by_step_forget() {
     let bounds = Bounds { losses: 0, ..ONCE };
     let all = Replicas { bounds, written: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
@@ -594,6 +596,7 @@ fn no_order_of_events_makes_a_loss_of_nodes_that_leave_in_good_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
     let bounds = Bounds { falls: 1, copies: 1, ..Bounds::default() };
     for story in [ALL_STAY, ONE_GOES] {
@@ -620,6 +623,7 @@ fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_that_settle_without_asking_are_found_to_forget() {
     let hasty = || Replicas { hasty: true, ..Replicas::of(ONE_GOES) };
     hasty().checker().spawn_bfs().join().assert_any_discovery(REMEMBERED);

@@ -48,6 +48,7 @@ async fn a_home_that_never_answers_is_replaced_within_its_deadline() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn with_fewer_than_n_up_a_put_is_degraded_and_says_what_it_survives() {
     let world = World::new(4);
     let (header, shards, data) = world.stripe("2+2", 100_000, 0);

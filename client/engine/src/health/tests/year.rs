@@ -47,6 +47,7 @@ fn manners_hold_the_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
     let (settings, zone) = (Settings::default(), TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
     for seed in 0..10 {

@@ -186,6 +186,7 @@ async fn what_one_owner_forgets_does_not_return_with_another_that_adopts_it() {
 
 /// More nights follow than replicas keep former heads.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_guest_that_cannot_read_its_last_commit_keeps_it() {
     let nights = Nights::new().await;
     nights.night(1).await;

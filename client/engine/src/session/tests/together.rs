@@ -40,6 +40,7 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
 /// Replicas hold only one of two guest heads with equal vectors. Here no owner's device commits before they drop the
 /// former heads.
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_machines_with_one_guests_key_lose_no_snapshot() {
     let setup = Setup::new().await;
     setup.put("file").await;

@@ -69,6 +69,7 @@ async fn a_commit_of_another_device_appears_within_the_refresh_time() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_file_that_was_renamed_and_pruned_elsewhere_is_read_and_uploaded() {
     // The first has its chunks in its entry, and the second in a list.
     for (len, grows) in [(1 << 20, false), (1 << 20, true), (7 << 20, false)] {

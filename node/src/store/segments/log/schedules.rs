@@ -208,6 +208,7 @@ fn compare(queue: &Records, outcomes: &Outcomes) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_a_thread_that_serves_all_is_written_and_told_once() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
@@ -222,6 +223,7 @@ fn with_a_thread_that_serves_all_is_written_and_told_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_one_the_first_who_waits_writes_for_all() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
@@ -248,6 +250,7 @@ fn closed_at_any_time_it_writes_what_it_took_and_nothing_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_that_fails_is_refused_whole_and_no_other() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
@@ -266,6 +269,7 @@ fn a_batch_that_fails_is_refused_whole_and_no_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nobody_waits_for_a_writer_that_has_panicked() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     fn panics(store: &mut Store, batch: &mut Batch) -> Result<Written, AppendError> {
@@ -297,6 +301,7 @@ fn nobody_waits_for_a_writer_that_has_panicked() {
 
 /// Each woken caller wakes two more, and a late one needs no waking.
 #[test]
+#[ignore = "slow"]
 fn the_chain_of_waking_reaches_everybody() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));

@@ -313,6 +313,7 @@ fn without_faults_the_rebuilt_table_is_the_kept_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_becomes_of_the_index_the_log_is_what_counts() {
     let (mut indexed, mut read) = (0, 0);
     for seed in 1_000..1_000 + rounds(12) {
@@ -369,6 +370,7 @@ fn a_crash_at_any_sync_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn failing_writes_syncs_and_reads_lose_nothing() {
     for seed in 0..rounds(60) {
         let mut world = World::new(seed, 1 << 30);

@@ -268,6 +268,7 @@ proptest! {
     #![proptest_config(Config { cases: 1_000, ..Config::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn where_nothing_fails_the_store_is_a_map(calls in proptest::collection::vec(call(), 1..60)) {
         let mut pair = Pair::new();
         for call in &calls {

@@ -1,0 +1,56 @@
+//! Lets tests take turns with what a machine has only once, such as a fixed port or path.
+
+use std::io::{self, ErrorKind};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::time::{Duration, Instant};
+
+/// Longest wait for a turn. Several long tests may come first, on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(30 * 60);
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// A lock that holds among all threads, processes and users, until it is dropped or its process ends.
+///
+/// It is a socket with an abstract name. A lock file would stay behind, and belong to the user who came first.
+#[derive(Debug)]
+pub struct Turn {
+    _socket: UnixListener,
+}
+
+impl Turn {
+    /// Waits until no other test has the turn of this name.
+    ///
+    /// # Errors
+    /// Another test keeps it for half an hour.
+    pub fn take(name: &str) -> io::Result<Self> {
+        Self::take_within(name, PATIENCE)
+    }
+
+    fn take_within(name: &str, patience: Duration) -> io::Result<Self> {
+        let address = SocketAddr::from_abstract_name(format!("potluck-test-{name}"))?;
+        let deadline = Instant::now() + patience;
+        loop {
+            match UnixListener::bind_addr(&address) {
+                Ok(socket) => return Ok(Self { _socket: socket }),
+                Err(error) if error.kind() != ErrorKind::AddrInUse => return Err(error),
+                Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
+                Err(_) => return Err(io::Error::new(ErrorKind::TimedOut, format!("another test keeps {name}"))),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_has_the_turn() {
+        let name = format!("turn-{}", std::process::id());
+        let first = Turn::take(&name).unwrap();
+        assert_eq!(Turn::take_within(&name, Duration::ZERO).unwrap_err().kind(), ErrorKind::TimedOut);
+        drop(first);
+        Turn::take(&name).unwrap();
+    }
+}
