@@ -6,7 +6,7 @@ untested() {
     sed -nE '/^\| \w+ \| test \|$/,/^$/ s/^\| .* \| ?(.*) \|$/\1/p' | tr -d '`' | grep -vxFf <(
         echo test
         sed -nE 's/^case_(\w+)\(\).*/\1/p' "$cases"/*.sh "$cases"/long/*.sh
-        grep -rhE -A 1 '#\[(tokio::)?test' "$cases/../../client/"{,engine/}src | sed -nE 's/.*fn (\w+)\(.*/\1/p'
+        grep -rhE -A 1 '#\[((tokio::)?test|ignore = "slow")' "$cases/../../client/"{,engine/}src | sed -nE 's/.*fn (\w+)\(.*/\1/p'
     ) | sed 's/^/no test: /'
 }
 
