@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -11,12 +12,13 @@ use potluck_node::identity;
 use potluck_node::membership::invites::{Invite, Mark};
 use potluck_node::membership::join::join;
 use potluck_node::node::Node;
-use potluck_node::parts::{Parts, TRACES, bind_udp, system_clock};
+use potluck_node::parts::{Bind, Parts, TRACES, bind_udp, system_clock};
 use potluck_node::store::segments::disk::STORE_FOLDER;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
 use potluck_proto::name::NodeName;
+use potluck_proto::transport::Endpoint;
 use potluck_proto::verdict::{Overview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -103,6 +105,15 @@ async fn lose_disk(data: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Binds the address that a node had before, or any port if another program has taken that one meanwhile.
+fn bind_again(address: SocketAddr) -> Bind {
+    Arc::new(move |key, gate, limits| {
+        let any_port = SocketAddr::new(address.ip(), 0);
+        Endpoint::bind(address, key, gate.clone(), limits.clone())
+            .or_else(|_| Endpoint::bind(any_port, key, gate, limits))
+    })
+}
+
 impl Nodes {
     pub(super) fn in_temporary_folder(pages: bool) -> anyhow::Result<Self> {
         let mut rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")?;
@@ -131,26 +142,32 @@ impl Nodes {
 
     /// Founds the cluster with the first node; the others join with an invite each.
     pub(super) async fn found_and_join(&mut self, meter: &Meter) -> anyhow::Result<()> {
-        for (index, name) in NAMES.into_iter().enumerate() {
-            let data = self.folder().join(format!("node-{:02}", index + 1));
-            let zone = ZONES[index % ZONES.len()];
-            let cert = if index == 0 {
-                identity::found(&data, Some(zone), system_clock()(), &mut self.rng)?.1
-            } else {
-                let token = self.invite(InviteKind::Node)?;
-                let bind = bind_udp(SocketAddr::from(([127, 0, 0, 1], 0)));
-                join(&data, &token, zone, &bind, &mut self.rng).await?
-            };
-            let mut config = self.settings().finish(data)?;
-            config.name = Some(NodeName::new(name)?);
-            let node = Node::start(config.clone(), Parts::real(&config)).await?;
-            // Keep the port, so that the others find this node even if it has forgotten them.
-            config.listen = node.core().endpoint.local_address();
-            self.members.push(Member { id: cert.node(), config, node: Some(node) });
+        for name in NAMES {
+            self.add(name).await?;
             meter.add(1);
         }
         meter.say("finding each other");
         self.meet().await
+    }
+
+    async fn add(&mut self, name: &str) -> anyhow::Result<()> {
+        let index = self.members.len();
+        let data = self.folder().join(format!("node-{:02}", index + 1));
+        let zone = ZONES[index % ZONES.len()];
+        let cert = if index == 0 {
+            identity::found(&data, Some(zone), system_clock()(), &mut self.rng)?.1
+        } else {
+            let token = self.invite(InviteKind::Node)?;
+            let bind = bind_udp(SocketAddr::from(([127, 0, 0, 1], 0)));
+            join(&data, &token, zone, &bind, &mut self.rng).await?
+        };
+        let mut config = self.settings().finish(data)?;
+        config.name = Some(NodeName::new(name)?);
+        let node = Node::start(config.clone(), Parts::real(&config)).await?;
+        // The clients remember this port.
+        config.listen = node.core().endpoint.local_address();
+        self.members.push(Member { id: cert.node(), config, node: Some(node) });
+        Ok(())
     }
 
     async fn meet(&self) -> anyhow::Result<()> {
@@ -257,11 +274,14 @@ impl Nodes {
 
     /// Starts the dead ones again, with empty disks.
     pub(super) async fn revive(&mut self) -> anyhow::Result<()> {
-        for index in 0..self.members.len() {
-            if self.members[index].node.is_none() {
-                let config = self.members[index].config.clone();
-                self.members[index].node = Some(Node::start(config.clone(), Parts::real(&config)).await?);
-            }
+        let table = self.running().next().context("no node runs")?.core().membership.view().table.to_wire();
+        for member in self.members.iter_mut().filter(|member| member.node.is_none()) {
+            let parts = Parts { bind: bind_again(member.config.listen), ..Parts::real(&member.config) };
+            let node = Node::start(member.config.clone(), parts).await?;
+            // It has forgotten the others, and they would not find it at another port.
+            node.core().membership.merge(&table);
+            member.config.listen = node.core().endpoint.local_address();
+            member.node = Some(node);
         }
         self.meet().await
     }
@@ -271,5 +291,26 @@ impl Nodes {
         for member in &mut self.members {
             member.kill().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_comes_back_although_its_port_is_taken() {
+        let mut nodes = Nodes::in_temporary_folder(false).unwrap();
+        for name in &NAMES[..3] {
+            nodes.add(name).await.unwrap();
+        }
+        nodes.meet().await.unwrap();
+        nodes.kill(&[nodes.founder()]).await.unwrap();
+        let other_program = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        nodes.members[0].config.listen = other_program.local_addr().unwrap();
+        nodes.revive().await.unwrap();
+        assert_eq!(nodes.alive().len(), 3);
+        assert_ne!(nodes.members[0].config.listen, other_program.local_addr().unwrap());
+        nodes.end().await;
     }
 }
