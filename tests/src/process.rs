@@ -26,6 +26,7 @@ use tempfile::TempDir;
 pub use self::client::Client;
 pub use self::program::{build_folder, program};
 pub use self::running::{Done, Running, Slowed, Used, cpu_time};
+use crate::turn::Turn;
 
 /// Timeout for a node's start, its stop, and an operator's command.
 const NODE_TIME: Duration = Duration::from_secs(60);
@@ -54,6 +55,8 @@ pub struct Processes {
     program: PathBuf,
     settings: Settings,
     slots: Vec<Slot>,
+    /// Keeps the nodes' ports from other tests.
+    ports: Vec<Turn>,
     /// Timeout for a node's start and its stop.
     patience: Duration,
 }
@@ -79,7 +82,8 @@ impl Processes {
     /// The program is not built, or the node does not start. The error includes its log.
     pub fn found(settings: Settings) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("potluck-test-").tempdir()?;
-        let mut cluster = Self { program: program()?, folder, settings, slots: Vec::new(), patience: NODE_TIME };
+        let mut cluster =
+            Self { program: program()?, folder, settings, slots: Vec::new(), ports: Vec::new(), patience: NODE_TIME };
         let data = cluster.path("node-0");
         let settings = Settings { zone: Some("zone-0".into()), ..cluster.settings.clone() };
         cluster.node(["init"], Some(&data), &settings)?.ok()?;
@@ -161,7 +165,13 @@ impl Processes {
         ensure!(slot.running.is_none(), "node {number} runs already");
         let mut command = self.node_command(["run"]);
         let log = OpenOptions::new().create(true).append(true).open(log_of(&slot.data))?;
-        let settings = Settings { listen: self.address(number).ok().or(slot.settings.listen), ..slot.settings.clone() };
+        let mut listen = self.address(number).ok().or(slot.settings.listen);
+        if let Some(address) = listen.as_mut().filter(|address| address.port() == 0) {
+            let (port, turn) = Turn::take_port()?;
+            address.set_port(port);
+            self.ports.push(turn);
+        }
+        let settings = Settings { listen, ..slot.settings.clone() };
         command.arg("--data").arg(&slot.data).args(flags(&settings)?);
         command.stdout(Stdio::null()).stderr(log);
         self.slots[number].running = Some(Running::start(command)?);

@@ -1,6 +1,8 @@
 //! Lets tests take turns with what a machine has only once, such as a fixed port or path.
 
 use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::{Duration, Instant};
@@ -9,6 +11,9 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(30 * 60);
 
 const POLL: Duration = Duration::from_millis(50);
+
+/// Ports below those that Linux hands out by itself, which begin at 32768.
+const LASTING_PORTS: Range<u16> = 20_000..32_000;
 
 /// A lock that holds among all threads, processes and users, until it is dropped or its process ends.
 ///
@@ -25,6 +30,19 @@ impl Turn {
     /// Another test keeps it for half an hour.
     pub fn take(name: &str) -> io::Result<Self> {
         Self::take_within(name, PATIENCE)
+    }
+
+    /// Reserves a UDP port for a node, which finds it free again after a stop. A port that the system has chosen may
+    /// go to another program as soon as the node closes it.
+    pub(crate) fn take_port() -> io::Result<(u16, Self)> {
+        for port in LASTING_PORTS {
+            if let Ok(turn) = Self::take_within(&format!("udp-{port}"), Duration::ZERO)
+                && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+            {
+                return Ok((port, turn));
+            }
+        }
+        Err(io::Error::new(ErrorKind::AddrInUse, format!("no UDP port in {LASTING_PORTS:?} is free")))
     }
 
     fn take_within(name: &str, patience: Duration) -> io::Result<Self> {
@@ -52,5 +70,11 @@ mod tests {
         assert_eq!(Turn::take_within(&name, Duration::ZERO).unwrap_err().kind(), ErrorKind::TimedOut);
         drop(first);
         Turn::take(&name).unwrap();
+    }
+
+    #[test]
+    fn a_reserved_port_goes_to_nobody_else_while_it_is_closed() {
+        let (first, _turn) = Turn::take_port().unwrap();
+        assert_ne!(Turn::take_port().unwrap().0, first);
     }
 }
