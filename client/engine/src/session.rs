@@ -59,6 +59,7 @@ pub use self::local::home::{Home, HomeError, VaultFolder};
 pub use self::local::lineage::{Lineage, Retired, Twin};
 pub use self::local::previews::Preview;
 pub(crate) use self::local::recovery::{RecoveryStanding, UnaskedLoss};
+pub(crate) use self::local::state_file::StateFile;
 pub use self::outage::OUTAGE;
 pub use self::progress::Progress;
 pub use self::read::file::{FileReader, FileStream};

@@ -3,16 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use potluck_proto::durable;
 use potluck_proto::id::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Effect;
 use super::problem::Problem;
 use crate::nightly::DAY_MS;
-use crate::session::VaultFolder;
-
-const FILE: &str = "dismissed.json";
+use crate::session::{StateFile, VaultFolder};
 
 /// A problem that lasts comes back after this time, or after that of its reminder if that is longer.
 const RETURNS_MS: u64 = 31 * DAY_MS;
@@ -21,21 +18,27 @@ const RETURNS_MS: u64 = 31 * DAY_MS;
 const KEPT_MS: u64 = 400 * DAY_MS;
 
 /// When each was dismissed, by its token.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Dismissals(BTreeMap<String, u64>);
 
+impl StateFile for Dismissals {
+    const NAME: &str = "dismissed.json";
+    const IS_DECISION: bool = false;
+}
+
 impl Dismissals {
     pub(super) fn of(vault: &VaultFolder) -> Self {
-        vault.computers_note(FILE)
+        vault.read_state().unwrap_or_default()
     }
 
     /// Dismisses the problem that has this token as its `dismissal`.
     pub fn add(vault: &VaultFolder, token: &str, now_ms: u64) -> io::Result<()> {
-        let Self(mut all) = Self::of(vault);
-        all.retain(|_, ms| now_ms.abs_diff(*ms) < KEPT_MS);
-        all.insert(token.parse::<Digest>().map_err(io::Error::other)?.to_string(), now_ms);
-        durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&all)?)
+        let token = token.parse::<Digest>().map_err(io::Error::other)?;
+        vault.change_state(|Self(all)| {
+            all.retain(|_, ms| now_ms.abs_diff(*ms) < KEPT_MS);
+            all.insert(token.to_string(), now_ms);
+        })
     }
 
     /// Gives each problem its token, and takes the dismissed ones out. A new event has a new token.

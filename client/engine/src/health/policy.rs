@@ -100,6 +100,7 @@ table! {
     Failed      "failed"      Careful  0     7         High     true   Failed    Some("failed");
     Postponed   "postponed"   Careful  48    7         High     false  Overdue   Some("failed");
     Settings    "settings"    Careful  0     7         High     false  Upkeep    Some("failed");
+    Choices     "choices"     Careful  0     7         High     false  Careful   Some("failed");
     Disk        "disk"        Careful  0     7         High     true   Failed    Some("gap");
     Full        "full"        Careful  0     7         High     true   Room      Some("gap");
     Rotten      "rotten"      Careful  0     7         High     false  Rotten    Some("gap");

@@ -30,6 +30,8 @@ impl ProblemKind {
             Self::Postponed => ["The last backup could not be made.", "It is tried again soon."],
             Self::Settings => ["Potluck's settings cannot be read.",
                 "Until they are corrected, no old backup is thinned out."],
+            Self::Choices => ["A file with some of your choices is damaged.",
+                "Make them again, and have this computer's disk checked."],
             Self::Disk => ["A folder or a disk was missing in the last backup.",
                 "Connect it, or untick it under Settings."],
             Self::Full => ["Some files have found no room.", "Give more space, or keep less."],

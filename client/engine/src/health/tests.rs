@@ -95,6 +95,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Failed => job.flaw = Some("/secret.toml has a slip".into()),
         Kind::Postponed => job.record = Some(record(NOW, Some("too few machines answered"))),
         Kind::Settings => local.settings_flaw = Some("/secret/agent.toml has a slip".into()),
+        Kind::Choices => local.lost_decisions.push(("/secret".into(), "which copies it should update")),
         Kind::Disk => computer.gaps = gap("disk"),
         Kind::Full => computer.gaps = gap("room"),
         Kind::Rotten => computer.gaps = gap("damaged"),

@@ -12,4 +12,5 @@ mod paper;
 pub(super) mod previews;
 pub(super) mod recovery;
 mod shortcuts;
+pub(super) mod state_file;
 mod vetting;

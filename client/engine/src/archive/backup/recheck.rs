@@ -8,7 +8,6 @@ use std::io::{self, Read};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -20,14 +19,12 @@ use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::os::metadata::renumbers;
 use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, KNOWS_DISKS_WITHOUT_CTIME};
-use crate::session::{Reader, is_loss};
+use crate::session::{Reader, StateFile, is_loss};
 use crate::vault::attributes::Attributes;
 use crate::vault::chunker::CHUNK_MAX;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::{path, seal};
-
-const FILE: &str = "rechecks.json";
 
 /// What each of the two rounds may take of one backup.
 const SLICE: Duration = Duration::from_secs(300);
@@ -106,6 +103,11 @@ struct RecheckRecord {
     suspects: BTreeMap<String, u64>,
 }
 
+impl StateFile for RecheckRecord {
+    const NAME: &str = "rechecks.json";
+    const IS_DECISION: bool = false;
+}
+
 /// How a comparison has ended. Offsets are those of a stored chunk.
 enum Compared {
     SameUntil(u64),
@@ -123,7 +125,7 @@ pub(super) struct Rechecks<'a> {
 
 impl<'a> Rechecks<'a> {
     pub(super) fn of(backup: &'a Backup<'a>) -> Self {
-        let saved: RecheckRecord = backup.session.folder().computers_note(FILE);
+        let saved: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
         let mut record = saved.clone();
         let now_ms = backup.session.now_ms();
         if backup.setup.is_some() && saved.sliced_ms.is_none_or(|ms| now_ms.abs_diff(ms) >= SLICE_INTERVAL_MS) {
@@ -142,8 +144,8 @@ impl<'a> Rechecks<'a> {
     pub(super) fn save(&mut self, is_complete: bool) {
         self.record.likely.end_slice(is_complete);
         self.record.others.end_slice(is_complete);
-        let file = self.backup.session.folder().of_computer().join(FILE);
-        let write = || durable::replace(&file, &serde_json::to_vec(&self.record)?);
+        let write =
+            || self.backup.session.folder().change_state(|saved: &mut RecheckRecord| saved.clone_from(&self.record));
         if self.record != self.saved
             && let Err(error) = write()
         {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use potluck_proto::durable;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::verdict::Overview;
 use potluck_proto::wire;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::nightly::HOUR_MS;
-use crate::session::Session;
+use crate::session::{Session, StateFile};
 
 /// One member.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -42,19 +41,24 @@ pub(crate) struct MemberMachine {
     seen_ms: Option<u64>,
 }
 
-/// Notes the machines that are up, and returns when each was last. Losing the file only loses those times.
+/// When each machine was last up, by its short id.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct LastSeen(BTreeMap<String, u64>);
+
+impl StateFile for LastSeen {
+    const NAME: &str = "seen.json";
+    const IS_DECISION: bool = false;
+}
+
+/// Notes the machines that are up, and returns when each was last.
 fn note_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
-    const FILE: &str = "seen.json";
-    let old: BTreeMap<String, u64> = session.folder().computers_note(FILE);
+    let LastSeen(old) = session.folder().read_state().unwrap_or_default();
     let up = session.cluster().members().view().up;
     let hour_ms = session.now_ms() / HOUR_MS * HOUR_MS;
     let seen =
         |node: NodeId| Some((node.short(), up.contains(&node).then_some(hour_ms).or(old.get(&node.short()).copied())?));
     let new = BTreeMap::from_iter(overview.members.iter().filter_map(|machine| seen(machine.id)));
-    let write = || durable::replace(&session.folder().of_computer().join(FILE), &serde_json::to_vec(&new)?);
-    if new != old
-        && let Err(error) = write()
-    {
+    if let Err(error) = session.folder().change_state(|LastSeen(saved)| saved.clone_from(&new)) {
         tracing::debug!(%error, "cannot note which machines are up");
     }
     new

@@ -8,7 +8,7 @@ use potluck_proto::id::DeviceId;
 use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
-use crate::session::{Choices, Copies, Lineage, RecoveryStanding, VaultFolder};
+use crate::session::{Choices, Copies, Erasures, Lineage, RecoveryStanding, VaultFolder};
 use crate::vault::gaps::{Gap, GapKind};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
@@ -30,6 +30,8 @@ pub struct LocalFacts {
     pub(crate) nightly_profile: PathBuf,
     /// Why the agent's settings cannot be read.
     pub(crate) settings_flaw: Option<String>,
+    /// The files with the member's decisions that cannot be read, each with what it held.
+    pub(crate) lost_decisions: Vec<(PathBuf, &'static str)>,
     pub(crate) recovery: Option<RecoveryStanding>,
     pub(crate) is_shutting_out: bool,
     pub(crate) waits_for_first_friend: bool,
@@ -58,10 +60,16 @@ impl LocalFacts {
         let judged = mounts.map(|gap| choices.judge(Gap { accepted: false, ..gap.clone() }));
         let omitted_mounts = judged.filter(|gap| !gap.accepted).map(|gap| gap.path).collect();
         let table = vault.known_members();
+        let decisions = [
+            (vault.unreadable_state::<Copies>(), "which copies it should update"),
+            (vault.unreadable_state::<Choices>(), "which gaps you have accepted, and whether to keep all backups"),
+            (vault.unreadable_state::<Erasures>(), "what is left to do of an erasure"),
+        ];
         Self {
             journal: has_agent.then_some(journal),
             nightly_profile: vault.nightly_profile(),
             settings_flaw: settings.err().map(|why| why.to_string()),
+            lost_decisions: decisions.into_iter().filter_map(|(path, held)| Some((path?, held))).collect(),
             recovery: vault.recovery_standing(),
             is_shutting_out: vault.shut_out_file().exists(),
             waits_for_first_friend: waits_for_first_friend(vault),

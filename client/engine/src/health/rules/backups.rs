@@ -46,6 +46,13 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.local.is_disk_full {
         list.add(ProblemKind::Failed, "the disk of this machine is full or read-only").advise("Make room on it.");
     }
+    for (path, held) in &facts.local.lost_decisions {
+        let name = human::path(path);
+        list.add(ProblemKind::Choices, format!("{name} cannot be read, so Potluck does not know {held}"))
+            .about(name)
+            .advise("Make those choices again, or delete the file. Have this computer's disk checked.")
+            .discreetly(format!("A file is damaged, so Potluck does not know {held}."));
+    }
     if let Some(why) = &facts.local.settings_flaw {
         list.add(ProblemKind::Settings, format!("the agent's settings cannot be read: {why}"))
             .advise("Correct that file. Until then, no old backup is thinned out.")

@@ -5,13 +5,11 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
+use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
-
-const FILE: &str = "choices.json";
 
 /// A member's choices for one vault on this computer. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,18 +32,25 @@ pub struct Choices {
     pub awaits_friend: bool,
 }
 
+impl StateFile for Choices {
+    const NAME: &str = "choices.json";
+    const IS_DECISION: bool = true;
+
+    fn when_damaged() -> Self {
+        Self { keeps_all: true, ..Self::default() }
+    }
+}
+
 impl Choices {
-    /// Those of a vault. A file that is missing or damaged holds none.
+    /// Those of a vault. A damaged file accepts nothing, and lets no other computer thin out the backups.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        vault.computers_note(FILE)
+        vault.read_state().unwrap_or_else(Self::when_damaged)
     }
 
     /// Changes those of a vault.
     pub fn change(vault: &VaultFolder, change: impl FnOnce(&mut Self)) -> io::Result<()> {
-        let (old, mut new) = (Self::of(vault), Self::of(vault));
-        change(&mut new);
-        if new == old { Ok(()) } else { durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&new)?) }
+        vault.change_state(change)
     }
 
     /// A gap with its acceptance. An accepted one takes the accepted path, so that many need only one name.

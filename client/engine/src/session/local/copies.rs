@@ -8,9 +8,8 @@ use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
+use super::state_file::StateFile;
 use crate::disks::{DiskKind, MountedDisks};
-
-const FILE: &str = "copies.json";
 
 /// Most other disks that are remembered for one path.
 const DISKS: usize = 16;
@@ -90,18 +89,21 @@ pub struct Copies {
     pub all: BTreeMap<PathBuf, KeptCopy>,
 }
 
+impl StateFile for Copies {
+    const NAME: &str = "copies.json";
+    const IS_DECISION: bool = true;
+}
+
 impl Copies {
-    /// Those of a vault. A file that is missing or damaged holds none.
+    /// Those of a vault. A damaged file holds none, and the status says so.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        vault.computers_note(FILE)
+        vault.read_state().unwrap_or_default()
     }
 
     fn change<T>(vault: &VaultFolder, change: impl FnOnce(&mut BTreeMap<PathBuf, KeptCopy>) -> T) -> io::Result<T> {
-        let mut copies = Self::of(vault);
-        let result = change(&mut copies.all);
         durable::make_folder(vault.of_computer())?;
-        durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&copies)?).map(|()| result)
+        vault.change_state(|copies: &mut Self| change(&mut copies.all))
     }
 
     /// Looks after one more.

@@ -3,23 +3,22 @@
 use std::io;
 use std::path::Path;
 
-use potluck_proto::durable;
-
 use super::home::VaultFolder;
+use super::state_file::StateFile;
 use crate::disks::KnownDisks;
 
-const FILE: &str = "disks.json";
+impl StateFile for KnownDisks {
+    const NAME: &str = "disks.json";
+    const IS_DECISION: bool = false;
+}
 
 impl VaultFolder {
     pub(crate) fn known_disks(&self) -> KnownDisks {
-        self.computers_note(FILE)
+        self.read_state().unwrap_or_default()
     }
 
     pub(crate) fn change_known_disks(&self, change: impl FnOnce(&mut KnownDisks)) -> io::Result<()> {
-        let old = self.known_disks();
-        let mut new = old.clone();
-        change(&mut new);
-        if new == old { Ok(()) } else { durable::replace(&self.of_computer().join(FILE), &serde_json::to_vec(&new)?) }
+        self.change_state(change)
     }
 
     /// The `old` path stays known until the next nightly run, so a crash in between loses nothing.

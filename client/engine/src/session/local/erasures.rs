@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use potluck_proto::durable;
 use potluck_proto::id::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
+use super::state_file::StateFile;
 use crate::vault::snapshot::Identity;
-
-const FILE: &str = "erasures.json";
 
 /// No alarm looks further back.
 const REMEMBERED_MS: u64 = 400 * 86_400_000;
@@ -28,16 +26,18 @@ fn name_of((time_ms, host, root): &Identity) -> String {
     Digest::of(&[&time_ms.to_le_bytes()[..], host.as_bytes(), &root.map_or([0; 32], |id| id.0)].concat()).to_string()
 }
 
+impl StateFile for Erasures {
+    const NAME: &str = "erasures.json";
+    const IS_DECISION: bool = true;
+}
+
 impl Erasures {
     pub(crate) fn of(vault: &VaultFolder) -> Self {
-        vault.computers_note(FILE)
+        vault.read_state().unwrap_or_default()
     }
 
     pub(crate) fn change(vault: &VaultFolder, change: impl FnOnce(&mut Self)) -> io::Result<()> {
-        let old = Self::of(vault);
-        let mut new = old.clone();
-        change(&mut new);
-        if new == old { Ok(()) } else { durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(&new)?) }
+        vault.change_state(change)
     }
 
     pub(crate) fn add_replaced(&mut self, snapshots: impl Iterator<Item = Identity>, now_ms: u64) {

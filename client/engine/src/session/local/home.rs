@@ -528,7 +528,7 @@ impl VaultFolder {
 
     /// The scheme with the largest k that this computer knows of. It becomes the weakest when the club shrinks.
     pub(in crate::session) fn widest_coded(&self) -> Option<Scheme> {
-        self.computers_note::<String>(WIDEST).parse().ok()
+        serde_json::from_slice::<String>(&self.owners_or_own().read(WIDEST).ok()??).ok()?.parse().ok()
     }
 
     pub(in crate::session) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
@@ -626,15 +626,6 @@ impl VaultFolder {
     /// The folder of what this computer's devices of the vault share.
     pub(crate) fn of_computer(&self) -> &Path {
         self.owners().unwrap_or(&self.path)
-    }
-
-    /// One of this computer's JSON files. The default stands for one that is missing or damaged.
-    pub(crate) fn computers_note<T: serde::de::DeserializeOwned + Default>(&self, name: &str) -> T {
-        let read = || -> io::Result<T> {
-            let bytes = durable::read(&self.of_computer().join(name))?;
-            bytes.map_or(Ok(T::default()), |bytes| Ok(serde_json::from_slice(&bytes)?))
-        };
-        read().inspect_err(|error| tracing::warn!(%error, "{name} cannot be read")).unwrap_or_default()
     }
 
     /// The folder of the catalog. A nightly device shares its owner's.

@@ -5,13 +5,11 @@
 
 use std::io;
 
-use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
+use super::state_file::StateFile;
 use crate::vault::setup::Trail;
-
-const FILE: &str = "lineage.json";
 
 /// A twin that has not backed up for so many milliseconds is out of use.
 const TWIN_LIFE_MS: u64 = 30 * 86_400_000;
@@ -46,11 +44,16 @@ pub struct Lineage {
     pub retired: Option<Retired>,
 }
 
+impl StateFile for Lineage {
+    const NAME: &str = "lineage.json";
+    const IS_DECISION: bool = false;
+}
+
 impl Lineage {
     /// That of a vault. If the file is missing or damaged, the next backups find it all out again.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
-        vault.computers_note(FILE)
+        vault.read_state().unwrap_or_default()
     }
 
     /// The twin, unless it has stopped backing up.
@@ -60,13 +63,15 @@ impl Lineage {
     }
 
     pub(crate) fn write(&self, vault: &VaultFolder) -> io::Result<()> {
-        durable::replace(&vault.of_computer().join(FILE), &serde_json::to_vec(self)?)
+        vault.change_state(|saved: &mut Self| saved.clone_from(self))
     }
 
     /// Forgets the twin and the successor, as this computer no longer backs up with its former key.
     pub fn part_with_key(vault: &VaultFolder) -> io::Result<()> {
         // The trail stays: it shows a former twin that this computer has gone on with another key.
-        let Self { trail, twin, retired } = Self::of(vault);
-        if twin.is_none() && retired.is_none() { Ok(()) } else { Self { trail, ..Self::default() }.write(vault) }
+        vault.change_state(|saved: &mut Self| {
+            saved.twin = None;
+            saved.retired = None;
+        })
     }
 }
