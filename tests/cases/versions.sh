@@ -24,3 +24,40 @@ case_a_damaged_list_of_copies_is_a_problem_until_one_is_chosen_again() {
     potluck copy usb
     ends 1 has_problem choices
 }
+
+# plugs NAME FOLDER: mounts the disk of this name, which is blank the first time.
+plugs() {
+    [ -e "$1.image" ] || mkfs.ext4 -q "$1.image" 16M
+    mkdir -p "$2"
+    mount -o loop "$1.image" "$2" || skip "needs a loop device"
+}
+
+case_rot_is_found_under_any_name_and_stays_known() {
+    needs root mounts mkfs.ext4
+    vault
+    plugs old disk
+    mkdir disk/Films
+    { seq 2000 && echo WEAK-SECTOR; } | tee sound >disk/Films/wedding.mpg
+    touch -d 2015-06-01 disk/Films/*
+    keeps f disk
+    night
+    umount disk
+    printf ROT | dd of=old.image bs=1 conv=notrunc seek="$(grep -abo WEAK-SECTOR old.image | cut -d: -f1)"
+    plugs old disk
+    sed -Ei 's/"(sliced|begun)_ms":[0-9]+/"\1_ms":1/g' keys/default/rechecks.json
+    for change in true 'chmod -R g+w disk' 'keeps disk' 'rm keys/default/rechecks.json'; do
+        $change
+        ends 3 night
+        stored disk/Films/wedding.mpg | cmp - sound
+    done
+    mv disk/Films disk/Family
+    ends 3 night
+    ends 3 potluck backup disk --reread
+    stored disk/Family/wedding.mpg | cmp - sound
+    echo tag >>disk/Family/wedding.mpg
+    night
+    stored disk/Family/wedding.mpg | cmp - disk/Family/wedding.mpg
+    has_problem altered
+    potluck gaps --accept disk/Family/wedding.mpg
+    ends 1 has_problem altered
+}

@@ -27,9 +27,6 @@ use self::windows as system;
 /// The system's code for a sector that cannot be read.
 pub(crate) const BAD_SECTOR: i32 = if cfg!(windows) { 23 } else { 5 };
 
-/// Whether `metadata::renumbers` finds all disks on which a write may leave the change time as it was.
-pub(crate) const KNOWS_DISKS_WITHOUT_CTIME: bool = cfg!(target_os = "linux");
-
 /// A name as bytes, and back. A name from a vault must go through [`names::holdable`] before it meets a disk.
 pub trait NameBytes {
     fn as_bytes(&self) -> &[u8];

@@ -104,7 +104,7 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
     }
     let choices = Choices::of(&vault);
     computer.gaps = choices.apply(&computer.gaps);
-    tell(screen, &computer)?;
+    tell(screen, &computer, &choices)?;
     if !screen.json {
         tell_choices(screen, &choices)?;
     }
@@ -158,6 +158,10 @@ fn remedy(kind: GapKind) -> &'static str {
             "put the sound version back on your page, or get it with 'potluck restore latest PATH --target FOLDER'. \
              Have the disk checked. If the file is right as it is, accept the gap: the next backup stores it"
         }
+        GapKind::Altered => {
+            "open the file. If it is damaged, 'potluck find NAME' lists its earlier versions. Once it is right, \
+             'potluck gaps --accept PATH' lets the earlier version be thinned out"
+        }
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",
@@ -165,12 +169,14 @@ fn remedy(kind: GapKind) -> &'static str {
     }
 }
 
-fn tell(screen: &Screen, computer: &Computer) -> std::io::Result<()> {
+fn tell(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Result<()> {
     if screen.json {
         return computer.gaps.all().iter().try_for_each(|gap| screen.object(&json!(gap)));
     }
     let open = Vec::from_iter(computer.gaps.open());
-    for some in open.chunk_by(|one, other| one.kind == other.kind) {
+    let remarks = choices.apply(&computer.gaps.remarks());
+    let shown = Vec::from_iter(computer.gaps.open().chain(remarks.open()));
+    for some in shown.chunk_by(|one, other| one.kind == other.kind) {
         some.iter().try_for_each(|gap| screen.line(line(gap)))?;
         screen.remark(format!("    To mend: {}.", remedy(some[0].kind)))?;
     }

@@ -240,6 +240,7 @@ impl<'a> Backup<'a> {
             writer.avoid_lost(pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
         pass.earlier_gaps = session.gaps(writer.base(), &parent).await;
+        pass.rechecks.follow(&parent, &pass.earlier_gaps);
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
         let reader = session.reader(&writer.base().at(&parent)).with_catalog();
@@ -263,7 +264,7 @@ impl<'a> Backup<'a> {
         let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
-        pass.rechecks.save(complete);
+        pass.rechecks.save(complete, &pass.stats.gaps);
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();

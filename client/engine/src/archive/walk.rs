@@ -15,6 +15,7 @@ use crate::known_paths::{DATABASES, PathKind};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
+use crate::vault::attributes::Provenance;
 
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
@@ -36,6 +37,8 @@ pub struct Found {
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
     pub(super) origin: Option<Origin>,
+    /// The backup fills this in.
+    pub(super) provenance: Provenance,
     /// Its place in a snapshot of the file system, if the backup reads from one.
     in_image: Option<PathBuf>,
 }
@@ -49,7 +52,13 @@ impl Found {
     /// The file whose name has this ending added. It still has this file's metadata.
     pub(super) fn beside(&self, ending: &str) -> Self {
         let (path, in_image) = (path_of(&self.path, ending), self.in_image.as_deref().map(|it| path_of(it, ending)));
-        Self { path, in_image, key: [&self.key, ending.as_bytes()].concat(), ..self.clone() }
+        Self {
+            path,
+            in_image,
+            key: [&self.key, ending.as_bytes()].concat(),
+            provenance: Provenance::default(),
+            ..self.clone()
+        }
     }
 
     /// The length in bytes of a regular file, and 0 for anything else.
@@ -331,7 +340,18 @@ impl Iterator for Walk<'_> {
                 && !is_subvolume(&path);
             let named = inside && (origin.is_none() || self.is_named_too(&path));
             let in_image = in_image.map(|(place, _)| place);
-            return Some(Ok(Found { path, key, metadata, mounted, named, above: !inside, origin, in_image }));
+            let provenance = Provenance::default();
+            return Some(Ok(Found {
+                path,
+                key,
+                metadata,
+                mounted,
+                named,
+                above: !inside,
+                origin,
+                provenance,
+                in_image,
+            }));
         }
     }
 }

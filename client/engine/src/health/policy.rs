@@ -118,6 +118,7 @@ table! {
     Deleted     "deleted"     None     0     7         Urgent   false  Deleted   None;
     Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
     Recovered   "recovered"   None     0     30        High     false  Recovered None;
+    Altered     "altered"     None     0     365       High     false  Rotten    None;
     NodeDown    "node-down"   None     6     7         High     false  Careful   None;
     NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
     Room        "room"        None     0     7         High     false  Room      None;

@@ -19,9 +19,10 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 18] = [
+const RULES: [(Witness, Rule); 19] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
+    (Witness::Computer, backups::remarks),
     (Witness::Computer, backups::mounts),
     (Witness::Computer, backups::other_writers),
     (Witness::Computer, computers::succession),

@@ -54,6 +54,8 @@ impl ProblemKind {
             Self::Shrunk => ["Many files have disappeared from a computer of yours.",
                 "Put them back, or if you have moved them, tick their new place under Settings."],
             Self::Recovered => ["Some files have not come back as they last were.", "Look whether you miss any."],
+            Self::Altered => ["A file has changed in a way that may be damage.",
+                "Its earlier version is kept too."],
             Self::NodeDown => ["This computer has stopped serving the club.",
                 "Connect its disk, and start it. On a NAS, start both containers."],
             Self::NodeDisk => ["Your machine cannot write to its disk.",

@@ -18,6 +18,7 @@ impl GapKind {
             Self::Database => ("database", "database", "whose server was running"),
             Self::Mount => ("mount", "mount", "of a cloud or an encrypted folder"),
             Self::Damaged => ("damaged", "file", "with signs of damage on this computer's disk"),
+            Self::Altered => ("altered", "file", "whose change may be damage"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -44,6 +45,7 @@ impl Gap {
             (GapKind::Link | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => String::new(),
             (GapKind::Database, _) => "; stored as read, and probably broken".into(),
             (GapKind::Mount, _) => "; not entered".into(),
+            (GapKind::Altered, _) => "; stored as it is, and the earlier version is kept too".into(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),
             (_, 0) => "; no earlier version stands in".into(),

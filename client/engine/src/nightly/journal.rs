@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{AgentFile, Cause, Done, StepKind};
 use crate::exit::ExitCode;
 use crate::tasks::housekeeping::Chores;
-use crate::vault::gaps::Gaps;
+use crate::vault::gaps::{GapKind, Gaps};
 
 /// Most runs that are remembered.
 const RUNS: usize = 50;
@@ -38,6 +38,8 @@ pub struct Journal {
     pub gaps: Gaps,
     /// When the gaps of each cause last grew.
     pub(crate) grown_ms: BTreeMap<Cause, u64>,
+    /// The same for each kind of remark.
+    pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
     /// The steps besides the backup that need a person. A step leaves the list when it has run.
     pub stuck: Vec<StuckStep>,
 }
@@ -174,10 +176,13 @@ impl Journal {
 
     /// Notes the gaps of a backup that has come to its end.
     pub fn note_gaps(&mut self, gaps: Gaps, now_ms: u64) {
+        // It must be later than the last, even by a wrong clock.
+        let renew = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
-            // It must be later than the last, even by a wrong clock.
-            let grown_ms = self.grown_ms.entry(Cause::of_gap(gap.kind)).or_default();
-            *grown_ms = now_ms.max(grown_ms.saturating_add(1));
+            renew(self.grown_ms.entry(Cause::of_gap(gap.kind)).or_default());
+        }
+        for remark in gaps.remarks().grown_since(&self.gaps.remarks()) {
+            renew(self.remarked_ms.entry(remark.kind).or_default());
         }
         self.gaps = gaps;
     }

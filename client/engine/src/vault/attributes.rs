@@ -19,9 +19,29 @@ const TAG_ABOVE: u64 = 19;
 const TAG_ATIME: u64 = 20;
 const TAG_FLAGS: u64 = 22;
 const TAG_DOUBT: u64 = 24;
+const TAG_ALTERED: u64 = 26;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
+
+/// What a backup has found out about a path, and hands on to the next backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Provenance {
+    /// The file's bytes have changed in a way that may be damage, when it had this modification time.
+    pub(crate) altered_ns: Option<i64>,
+}
+
+impl Provenance {
+    pub(crate) fn of(entry: &Entry) -> Self {
+        let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| value);
+        Self { altered_ns: value(TAG_ALTERED).and_then(|value| value.first_chunk().copied()).map(i64::from_le_bytes) }
+    }
+
+    /// Adds it to a new entry.
+    pub(crate) fn give(&self, entry: &mut Entry) {
+        entry.other.extend(self.altered_ns.map(|ns| (TAG_ALTERED, Bytes::copy_from_slice(&ns.to_le_bytes()))));
+    }
+}
 
 /// An entry's optional attributes. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -106,6 +126,7 @@ impl Attributes {
     /// Adds that to a finished entry.
     pub(crate) fn give_doubt(entry: &mut Entry, has_quiet_version: bool) {
         entry.other.push((TAG_DOUBT, vec![has_quiet_version.into()].into()));
+        entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
     /// Replaces an entry's attributes with these.

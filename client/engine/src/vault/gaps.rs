@@ -52,19 +52,30 @@ pub enum GapKind {
     Mount,
     /// Its bytes have changed on the computer's disk, although nobody seems to have edited it.
     Damaged,
+    /// Its bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
+    Altered,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
 }
 
 /// By their codes.
-const KINDS: [GapKind; 13] = {
-    use GapKind::{
-        Attributes, Changed, Cloud, Damaged, Database, Disk, Link, Locked, Mount, Room, Unknown, Unreadable,
-        Unrecovered,
-    };
-    [Unknown, Disk, Room, Unreadable, Link, Cloud, Locked, Changed, Attributes, Unrecovered, Database, Mount, Damaged]
-};
+const KINDS: &[GapKind] = &[
+    GapKind::Unknown,
+    GapKind::Disk,
+    GapKind::Room,
+    GapKind::Unreadable,
+    GapKind::Link,
+    GapKind::Cloud,
+    GapKind::Locked,
+    GapKind::Changed,
+    GapKind::Attributes,
+    GapKind::Unrecovered,
+    GapKind::Database,
+    GapKind::Mount,
+    GapKind::Damaged,
+    GapKind::Altered,
+];
 
 /// One path with a gap, or several of one kind in a folder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +146,14 @@ impl Gaps {
     /// Those that the member has not accepted.
     pub fn open(&self) -> impl Iterator<Item = &Gap> {
         self.0.iter().filter(|gap| !gap.accepted)
+    }
+
+    /// The *remarks*, as open gaps. A backup accepts a remark by itself, and the member hears of it once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn remarks(&self) -> Self {
+        let remarks = self.0.iter().filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered));
+        remarks.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
     }
 
     /// The count and the bytes of each kind that is open.

@@ -4,6 +4,7 @@ mod gaps;
 mod half_sent;
 mod in_use;
 mod room;
+mod versions;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::{self, Read};
@@ -18,9 +19,10 @@ use tokio::time::Instant;
 use self::gaps::{Lacking, is_scratch};
 use self::half_sent::HalfSentFiles;
 use self::room::Room;
+use self::versions::ContentSource;
 use super::links::Links;
 use super::parent::{ParentScan, Unread, is_removed, place_of};
-use super::recheck::{Finding, Rechecks};
+use super::recheck::Rechecks;
 use super::related::Related;
 use super::skipped::Skipped;
 use super::stat::{if_unchanged, is_unmodified, stamp};
@@ -41,7 +43,7 @@ use crate::session::{
     CHECKPOINT_INTERVAL, Choices, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError,
     Taken, Writer,
 };
-use crate::vault::attributes::Attributes;
+use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::path::check_key;
@@ -404,22 +406,22 @@ impl<'a> Pass<'a> {
         writer: &mut Writer,
         work: &mut Work,
         parent: &mut ParentScan<'_>,
-        found: Found,
+        mut found: Found,
     ) -> Result<(), SessionError> {
         let Some(old) = self.reach(parent, &found).await? else { return Ok(()) };
         let key = Bytes::from(found.key.clone());
         let setup = self.setup.take_if(|_| found.metadata.is_dir());
         let is_described = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();
+        let content = self.examine(writer, parent.reader, &mut found, old.as_ref()).await;
         let is_unchanged = old.as_ref().is_some_and(|old| self.is_same(old, &found));
-        let mut is_same = is_unchanged && old.as_ref().is_some_and(is_described);
+        let mut is_same = is_unchanged
+            && old.as_ref().is_some_and(|old| is_described(old) && Provenance::of(old) == found.provenance);
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
-        if let Some(stored) = &old {
-            match self.rechecks.examine(parent.reader, &found, stored).await {
-                Finding::Nothing => {}
-                Finding::Same => known = Some(stored.clone()),
-                Finding::Damaged if !writer.has_lost(stored).await && self.keeps_sound_version(&found) => return Ok(()),
-                Finding::Damaged | Finding::Edited => (is_same, known) = (false, None),
-            }
+        match content {
+            ContentSource::Undecided => {}
+            ContentSource::Stored(entry) => known = Some(entry),
+            ContentSource::Disk => (is_same, known) = (false, None),
+            ContentSource::SoundVersion => return Ok(()),
         }
         if let Some(stored) = if is_same { &old } else { &known }
             && writer.has_lost(stored).await
@@ -531,6 +533,7 @@ impl<'a> Pass<'a> {
         if let Some(flags) = metadata.flags().filter(|_| found.path.parent().is_some()) {
             Attributes::give_flags(&mut entry, flags);
         }
+        found.provenance.give(&mut entry);
         attributes.give(&mut entry);
         Ok(entry)
     }

@@ -3,27 +3,35 @@
 //! Some programs keep a file's time, some disks have no change time, and disks rot. Each day a scheduled backup reads a
 //! slice of its unchanged files, and goes on there the next day. It hashes them, and downloads only what differs.
 
+mod damage;
+mod evidence;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use self::damage::KnownDamage;
+use self::evidence::{WINDOW, WriteTrace, is_amid_compressed_data, weigh};
 use super::Backup;
-use super::stat::{if_unchanged, is_unmodified};
-use crate::archive::local::open;
+use super::stat::{if_unchanged, is_unmodified, looks_same, stamp};
+use crate::archive::local::{allocated_len, open};
 use crate::archive::walk::Found;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
-use crate::os::metadata::renumbers;
-use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, KNOWS_DISKS_WITHOUT_CTIME};
-use crate::session::{Reader, StateFile, is_loss};
+use crate::os::metadata::{lstat, renumbers, traces_writes};
+use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
+use crate::session::{Reader, StateFile};
 use crate::vault::attributes::Attributes;
 use crate::vault::chunker::CHUNK_MAX;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::{GapKind, Gaps};
+use crate::vault::snapshot::Snapshot;
 use crate::vault::{path, seal};
 
 /// What each of the two rounds may take of one backup.
@@ -36,9 +44,12 @@ const ROUND_INTERVAL_MS: u64 = 30 * 86_400_000;
 /// Most differing files that are remembered. The next round finds the others again.
 const SUSPECTS: usize = 10_000;
 
-/// So many bytes of compressed data have about 160 different values. Text and tags have fewer than `VARIED`.
-const WINDOW: usize = 256;
-const VARIED: usize = 130;
+/// A program that has mapped a file into its memory can go on writing without a trace, until the system saves the page.
+/// Linux does that after about 30 seconds.
+const RESTED_MS: u64 = 120_000;
+
+/// Most bytes of holes in a file that is compared in one go.
+const HOLES_LIMIT: u64 = 1 << 30;
 
 /// So many bytes at a file's start name its format. No tag editor changes them.
 const MAGIC_LEN: u64 = 2;
@@ -51,6 +62,8 @@ pub(super) enum Finding {
     /// Only its metadata has changed.
     Same,
     Edited,
+    /// It may be edited or damaged, so both versions are kept.
+    Altered,
     Damaged,
 }
 
@@ -101,6 +114,9 @@ struct RecheckRecord {
     others: Round,
     /// Each backup compares these keys at this offset, until they are as stored.
     suspects: BTreeMap<String, u64>,
+    /// By their keys.
+    #[serde(default)]
+    damaged: BTreeMap<String, KnownDamage>,
 }
 
 impl StateFile for RecheckRecord {
@@ -121,6 +137,9 @@ pub(super) struct Rechecks<'a> {
     record: RecheckRecord,
     /// By device: whether a write may leave no trace in the metadata.
     hides_writes: BTreeMap<u64, bool>,
+    damaged_in_parent: BTreeSet<String>,
+    /// A file with such a modification time had not rested when the parent read it.
+    unrested_ms: Range<u64>,
 }
 
 impl<'a> Rechecks<'a> {
@@ -138,10 +157,31 @@ impl<'a> Rechecks<'a> {
                 }
             }
         }
-        Self { backup, saved, record, hides_writes: BTreeMap::new() }
+        Self {
+            backup,
+            saved,
+            record,
+            hides_writes: BTreeMap::new(),
+            damaged_in_parent: BTreeSet::new(),
+            unrested_ms: 0..0,
+        }
     }
 
-    pub(super) fn save(&mut self, is_complete: bool) {
+    pub(super) fn follow(&mut self, parent: &Snapshot, its_gaps: &Gaps) {
+        let damaged = its_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
+        self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
+        self.unrested_ms = parent.time_ms.saturating_sub(RESTED_MS)..parent.time_ms.saturating_add(parent.took_ms);
+    }
+
+    pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
+        if is_complete && self.backup.setup.is_some() {
+            // A damaged file of these folders that is in no gap has gone.
+            let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
+            self.record.damaged.retain(|key, _| {
+                let is_inside = folders.iter().any(|folder| key.as_bytes().starts_with(folder));
+                !is_inside || gaps.all().iter().any(|gap| gap.touches(&format!("/{key}")))
+            });
+        }
         self.record.likely.end_slice(is_complete);
         self.record.others.end_slice(is_complete);
         let write =
@@ -155,65 +195,97 @@ impl<'a> Rechecks<'a> {
 
     /// Compares a file with its `old` entry in the `parent`, if that is due.
     pub(super) async fn examine(&mut self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
-        let is_scheduled = self.backup.setup.is_some();
-        if self.backup.options.reread || found.size() == 0 || (!is_scheduled && self.record.suspects.is_empty()) {
+        if old.kind != Kind::File || old.size == 0 || Attributes::doubt(old).is_some() {
             return Finding::Nothing;
         }
         let name = String::from_utf8_lossy(&found.key);
         let suspect = self.record.suspects.remove(&*name);
-        let looks_same =
-            old.kind == Kind::File && old.size == found.size() && old.mtime_ns == found.metadata.mtime_ns();
-        if !looks_same || Attributes::doubt(old).is_some() {
+        if let Some(offset) = self.damaged_offset(&name, old) {
+            return Box::pin(self.examine_damaged(parent, found, old, offset)).await;
+        }
+        let is_watched = self.backup.setup.is_some() || suspect.is_some();
+        if self.backup.options.reread || !is_watched || !looks_same(old, found) {
             return Finding::Nothing;
         }
         let is_untouched = if_unchanged(old, found).is_some();
-        let is_precious = || is_precious(path::name(&found.key));
-        let hides_writes = *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.place()));
         let compared = match suspect {
             Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
-            None if is_untouched => self.compare_if_due(parent, found, old, hides_writes && !is_precious()).await,
-            // A `chmod` must not let rotten bytes in. The backup would have read this file anyway.
-            _ if (is_scheduled || suspect.is_some()) && is_precious() => {
-                Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await
-            }
-            _ => return Finding::Nothing,
+            _ if is_untouched && self.had_rested(old) => self.compare_if_due(parent, found, old).await,
+            _ if self.is_costly(found) => return Finding::Nothing,
+            // A `chmod` must not let rotten bytes in, and a mapped write must not count as rot in a month.
+            _ => Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await,
         };
-        let (offset, finding) = match (compared, suspect) {
+        let (offset, finding) = match (&compared, suspect) {
             (Some(_), _) if !is_unmodified(found.place(), &found.metadata) => return Finding::Nothing,
-            (Some(Compared::SameUntil(end)), _) if end == old.size && !is_untouched => return Finding::Same,
+            (Some(Compared::SameUntil(end)), _) if *end == old.size && !is_untouched => return Finding::Same,
             (Some(Compared::SameUntil(_)), _) | (None, None) => return Finding::Nothing,
             (None, Some(offset)) => (offset, Finding::Nothing),
-            (Some(Compared::BadSector(offset)), _) => (offset, Finding::Damaged),
-            (Some(Compared::Differs { offset, .. }), _) if !is_precious() => (offset, Finding::Edited),
-            // No program can write there without a new change time.
-            (Some(Compared::Differs { offset, .. }), _)
-                if is_untouched && !hides_writes && KNOWS_DISKS_WITHOUT_CTIME =>
-            {
-                (offset, Finding::Damaged)
-            }
+            (Some(Compared::BadSector(offset)), _) => (*offset, Finding::Damaged),
             (Some(Compared::Differs { offset, local }), _) => {
-                (offset, Box::pin(judge(parent, old, offset, &local)).await)
+                (*offset, Box::pin(self.judge(parent, found, old, *offset, local)).await)
             }
         };
-        if self.record.suspects.len() < SUSPECTS {
+        if let (Finding::Damaged, Some(compared)) = (finding, &compared) {
+            self.note_damage(found, old, compared);
+        } else if self.record.suspects.len() < SUSPECTS {
             self.record.suspects.insert(name.into(), offset);
         }
         finding
+    }
+
+    fn had_rested(&self, old: &Entry) -> bool {
+        !u64::try_from(old.mtime_ns / 1_000_000).is_ok_and(|ms| self.unrested_ms.contains(&ms))
+    }
+
+    fn is_in_cloud(&self, found: &Found) -> bool {
+        self.backup.source.filter.disks.kind_around(&found.path) == Some(DiskKind::Cloud)
+    }
+
+    /// Whether comparing the whole file would download it, or would hash large holes that a backup skips.
+    fn is_costly(&self, found: &Found) -> bool {
+        self.is_in_cloud(found) || found.size().saturating_sub(allocated_len(&found.metadata)) > HOLES_LIMIT
+    }
+
+    fn write_trace(&self, found: &Found, old: &Entry) -> WriteTrace {
+        // A program that keeps the modification time may have written since the walk was here.
+        let is_untouched = if_unchanged(old, found).is_some()
+            && lstat(found.place()).is_ok_and(|now| stamp(&now) == stamp(&found.metadata));
+        if old.mode != found.metadata.mode() & 0o7777 {
+            WriteTrace::Unknown
+        } else if !is_untouched || !self.had_rested(old) {
+            WriteTrace::Likely
+        } else if traces_writes(found.place()) && !simulated::is_on() {
+            WriteTrace::RuledOut
+        } else {
+            WriteTrace::Unknown
+        }
+    }
+
+    /// Judges the first chunk that differs.
+    async fn judge(&self, parent: &Reader, found: &Found, old: &Entry, offset: u64, local: &[u8]) -> Finding {
+        let start = offset.saturating_sub(WINDOW as u64);
+        let before = (offset - start) as usize;
+        let looks_like_damage = match parent.open(old.clone()).read_at(start, before + local.len() + WINDOW).await {
+            Ok(stored) => {
+                let first = stored.iter().skip(before).zip(local).position(|(old, new)| old != new);
+                first
+                    .is_some_and(|at| offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&stored, before + at))
+            }
+            // The stored chunk may only be on machines that sleep.
+            Err(_) => return weigh(self.write_trace(found, old).min(WriteTrace::Unknown), false, &found.key),
+        };
+        weigh(self.write_trace(found, old), looks_like_damage, &found.key)
     }
 
     fn round(&mut self, is_likely: bool) -> &mut Round {
         if is_likely { &mut self.record.likely } else { &mut self.record.others }
     }
 
-    async fn compare_if_due(
-        &mut self,
-        parent: &Reader,
-        found: &Found,
-        old: &Entry,
-        is_likely: bool,
-    ) -> Option<Compared> {
+    async fn compare_if_due(&mut self, parent: &Reader, found: &Found, old: &Entry) -> Option<Compared> {
+        let hides_writes = *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.place()));
+        let is_likely = hides_writes && !is_precious(path::name(&found.key));
         let from = self.round(is_likely).due(&found.key)?;
-        if self.backup.source.filter.disks.kind_around(&found.path) == Some(DiskKind::Cloud) {
+        if self.is_in_cloud(found) {
             return None;
         }
         let begun = Instant::now();
@@ -272,30 +344,6 @@ fn is_bad_sector(error: &io::Error) -> bool {
     error.raw_os_error() == Some(BAD_SECTOR)
 }
 
-/// Judges the first chunk that differs. While the stored one is only out of reach, it stays.
-async fn judge(parent: &Reader, old: &Entry, offset: u64, local: &[u8]) -> Finding {
-    let start = offset.saturating_sub(WINDOW as u64);
-    let before = (offset - start) as usize;
-    let stored = match parent.open(old.clone()).read_at(start, before + local.len() + WINDOW).await {
-        Ok(stored) => stored,
-        Err(error) => return if is_loss(&error) { Finding::Edited } else { Finding::Damaged },
-    };
-    let first = stored.iter().skip(before).zip(local).position(|(old, new)| old != new);
-    match first {
-        Some(at) if offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&stored, before + at) => {
-            Finding::Damaged
-        }
-        _ => Finding::Edited,
-    }
-}
-
-/// A tag editor changes text, numbers and padding, and leaves the picture alone.
-fn is_amid_compressed_data(bytes: &[u8], at: usize) -> bool {
-    let (before, after) = bytes.split_at(at);
-    let sides = [&before[at.saturating_sub(WINDOW)..], &after[..WINDOW.min(after.len())]];
-    sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= VARIED)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,14 +366,5 @@ mod tests {
             round.begin_slice(ROUND_INTERVAL_MS, 2 * ROUND_INTERVAL_MS - early_ms);
             assert_eq!(round.due(b"a"), due);
         }
-    }
-
-    #[test]
-    fn a_tag_is_no_compressed_data_even_right_beside_the_picture() {
-        let mut picture = [0; 4000];
-        blake3::Hasher::new().finalize_xof().fill(&mut picture);
-        let file = [&picture[..], &b"<xmp:Rating>3</xmp:Rating>".repeat(10), &picture].concat();
-        assert!((WINDOW..4000 - WINDOW).all(|at| is_amid_compressed_data(&file, at)));
-        assert!(!(4000..4260).any(|at| is_amid_compressed_data(&file, at)));
     }
 }

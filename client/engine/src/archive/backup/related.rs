@@ -17,9 +17,13 @@ use crate::vault::tree::Root;
 /// Most snapshots in which a file is looked up.
 const MOST: usize = 8;
 
-/// Newest first.
 #[derive(Clone, Default)]
-pub(super) struct Related(Vec<Other>);
+pub(super) struct Related {
+    /// Newest first.
+    others: Vec<Other>,
+    /// This machine's last complete snapshot, whatever its paths. A disk may have had another mount point then.
+    last: Option<Reader>,
+}
 
 #[derive(Clone)]
 struct Other {
@@ -63,22 +67,31 @@ impl Related {
             let listed = kept.iter().find(|kept| Some(&kept.id) == disk.stand_in.as_ref())?;
             Some(Other { outranks_parent: false, only_for: Some(key_of(&folder, true)), ..other(&listed.snapshot) })
         });
-        Self(related.take(MOST).map(other).chain(inherited).collect())
+        let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_machine(header) && !it.is_of_present_files();
+        let last = kept.iter().rfind(|kept| session.trusts(kept) && is_own_backup(&kept.snapshot));
+        Self {
+            others: related.take(MOST).map(other).chain(inherited).collect(),
+            last: last.map(|last| other(&last.snapshot).reader),
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<&Reader> {
+        self.last.as_ref()
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {
-        self.0.iter().map(|other| other.tree.clone())
+        self.others.iter().map(|other| other.tree.clone())
     }
 
     /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
-        for (number, Other { reader, .. }) in self.0.iter().enumerate().filter(|(_, it)| it.only_for.is_none()) {
+        for (number, Other { reader, .. }) in self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none()) {
             match reader.get(&found.key).await {
                 Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(%error, "another snapshot cannot be read: its files are read from the disk");
-                    self.0.remove(number);
+                    self.others.remove(number);
                     break;
                 }
             }
@@ -88,7 +101,7 @@ impl Related {
 
     /// The snapshots whose version of a path counts before the parent's.
     pub(super) fn standing_in(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
-        let all = self.0.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
+        let all = self.others.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
         all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
     }
 

@@ -15,6 +15,11 @@ pub(super) fn is_unmodified(path: &Path, before: &Stat) -> bool {
     !lstat(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
 }
 
+/// Whether a file has the size and the modification time of its `old` entry.
+pub(super) fn looks_same(old: &Entry, found: &Found) -> bool {
+    old.size == found.size() && old.mtime_ns == found.metadata.mtime_ns()
+}
+
 /// A file's change time and inode, which no program can set.
 pub(super) fn stamp(metadata: &Stat) -> (i64, u64) {
     match simulated::is_on() {

@@ -9,7 +9,7 @@ use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
 use crate::session::{Choices, Copies, Erasures, Lineage, RecoveryStanding, VaultFolder};
-use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
 #[derive(Default)]
@@ -41,6 +41,8 @@ pub struct LocalFacts {
     pub(crate) copies: Copies,
     /// The mounts that the last run has not entered, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
+    /// The remarks of the last run.
+    pub(crate) remarks: Gaps,
     /// This program's version, and what each member says that it runs.
     pub(crate) version: String,
     pub(crate) members_versions: Vec<String>,
@@ -66,6 +68,7 @@ impl LocalFacts {
             (vault.unreadable_state::<Erasures>(), "what is left to do of an erasure"),
         ];
         Self {
+            remarks: if has_agent { choices.apply(&journal.gaps.remarks()) } else { Gaps::default() },
             journal: has_agent.then_some(journal),
             nightly_profile: vault.nightly_profile(),
             settings_flaw: settings.err().map(|why| why.to_string()),

@@ -6,7 +6,10 @@ use crate::health::policy::{OVERDUE_MS, ProblemKind};
 use crate::health::problem::{Remedy, Witness};
 use crate::human;
 use crate::nightly::{Cause, HOUR_MS, Outcome};
-use crate::vault::gaps::Gaps;
+use crate::vault::gaps::{GapKind, Gaps};
+
+/// Most paths that a problem names.
+const NAMED: usize = 5;
 
 pub(super) fn run(job: &ScheduledBackup) -> Remedy {
     match job.is_nightly {
@@ -134,6 +137,26 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
             .event(journal.and_then(|it| it.grown_ms.get(&cause).copied()).unwrap_or(0))
             .advise(advice)
             .offer(Remedy::ReviewGaps);
+    }
+}
+
+/// Each kind of remark, with its problem and its advice.
+const REMARKS: &[(GapKind, ProblemKind, &str)] = &[(
+    GapKind::Altered,
+    ProblemKind::Altered,
+    "Open it. If it is damaged, put the earlier version back, which is kept.",
+)];
+
+pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
+    let remarks = &facts.local.remarks;
+    for &(remark, kind, advice) in REMARKS {
+        let Some(text) = remarks.text(|it| it == remark) else { continue };
+        let event = facts.local.journal.as_ref().and_then(|it| it.remarked_ms.get(&remark).copied());
+        let names = remarks.open().filter(|it| it.kind == remark).map(|it| human::name(it.path.as_bytes()));
+        list.add(kind, format!("this computer has {text}: {}", Vec::from_iter(names.take(NAMED)).join(", ")))
+            .event(event.unwrap_or(0))
+            .advise(advice)
+            .discreetly(format!("This computer has {text}."));
     }
 }
 

@@ -15,6 +15,9 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The `statfs` types that may renumber inodes at each mount: FAT, exFAT, FUSE, CIFS and SMB2.
 const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
+/// Linux's `statfs` types on which each write sets the change time: ext4, XFS, btrfs, ZFS and F2FS.
+const WITH_CHANGE_TIMES: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010];
+
 /// Metadata with a [`FileIdentity`].
 pub(crate) type Stat = Metadata;
 
@@ -100,6 +103,12 @@ pub(crate) fn kind(metadata: &Metadata) -> Kind {
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn renumbers(place: &Path) -> bool {
     rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
+}
+
+/// Whether no program can write to a file at `place` without giving it a new change time.
+#[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
+pub(crate) fn traces_writes(place: &Path) -> bool {
+    rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
 }
 
 /// The major and the minor number of a device.

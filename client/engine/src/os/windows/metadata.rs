@@ -130,6 +130,11 @@ pub(crate) fn renumbers(place: &Path) -> bool {
     potluck_proto::os::lacks_modes(place)
 }
 
+/// A program can set the change time too.
+pub(crate) fn traces_writes(_: &Path) -> bool {
+    false
+}
+
 /// As Linux has packed them.
 pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     let bits = |from: u32| (device >> from) as u32;

@@ -1,7 +1,7 @@
 //! Looks into the backups that the policy proposes to forget.
 //!
-//! One stays all the same while it has the last version of a file that is protected, or the last quiet version of a
-//! file whose last version is in doubt.
+//! One stays all the same while it has the last version of a file that is protected, or the last sound version of a
+//! file that is in doubt. A file is in doubt if it never held still, or if its change may be damage.
 
 use bytes::Bytes;
 
@@ -9,8 +9,8 @@ use super::policy::{Protected, ThinningProposal};
 use crate::computers::VANISHED_MS;
 use crate::computers::comparison::has_vanished;
 use crate::session::{Choices, ListedSnapshot, Reader, Session, SessionError, State};
-use crate::vault::attributes::Attributes;
-use crate::vault::entry::Kind;
+use crate::vault::attributes::{Attributes, Provenance};
+use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::GapKind;
 
 pub(super) struct LastVersions<'a> {
@@ -36,7 +36,7 @@ impl LastVersions<'_> {
             let kept = series[candidate.place];
             let later = &series[candidate.place + 1..];
             let next = later[0];
-            if thinned.gone.len() >= proposal.most || self.has_last_quiet_version(kept, next, later).await? {
+            if thinned.gone.len() >= proposal.most || self.has_last_sound_version(kept, next, later).await? {
                 continue;
             }
             let is_needed = match candidate.protected {
@@ -98,7 +98,7 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    async fn has_last_quiet_version(
+    async fn has_last_sound_version(
         &self,
         kept: &ListedSnapshot,
         next: &ListedSnapshot,
@@ -106,15 +106,19 @@ impl LastVersions<'_> {
     ) -> Result<bool, SessionError> {
         let gaps = self.session.recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
         // A version in doubt may also stand in for a file that was not read.
-        if gaps.all().iter().all(|gap| gap.kind != GapKind::Changed && gap.stand_ins == 0) {
+        if gaps.all().iter().all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.stand_ins == 0) {
             return Ok(false);
         }
         let (older, newer) = (self.reader(kept), self.reader(next));
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
-            if let (Some(old), Some(new)) = (&difference.left, &difference.right)
-                && (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true))
-                && self.ends_in_doubt(&difference.key, later).await?
+            let (Some(old), Some(new)) = (&difference.left, &difference.right) else { continue };
+            let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
+            let is_restless = (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true));
+            let is_altered = altered_ns(new).is_some() && altered_ns(new) != altered_ns(old);
+            if (is_restless || is_altered)
+                && let Some(last) = self.last_version(&difference.key, later).await?
+                && ((is_restless && Attributes::doubt(&last).is_some()) || (is_altered && altered_ns(&last).is_some()))
             {
                 return Ok(true);
             }
@@ -122,15 +126,14 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    /// Whether a file's last version in a series is in doubt, and is still there or has vanished recently.
-    async fn ends_in_doubt(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<bool, SessionError> {
+    /// A file's last version in a series, if it is still there or has vanished recently.
+    async fn last_version(&self, key: &[u8], series: &[&ListedSnapshot]) -> Result<Option<Entry>, SessionError> {
         for kept in series.iter().rev() {
             match self.reader(kept).get(key).await? {
-                Some(last) => return Ok(Attributes::doubt(&last).is_some()),
                 None if self.is_recent(kept) => {}
-                None => break,
+                last => return Ok(last),
             }
         }
-        Ok(false)
+        Ok(None)
     }
 }

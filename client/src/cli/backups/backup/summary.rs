@@ -96,6 +96,9 @@ pub(super) fn print_summary(
     for database in stats.gaps.open().filter(|gap| gap.kind == GapKind::Database) {
         screen.warn(format!("{}. See 'potluck gaps'", gaps::line(database)));
     }
+    for remark in stats.gaps.remarks().all() {
+        screen.note(gaps::line(remark));
+    }
     for mount in stats.gaps.all().iter().filter(|gap| gap.kind == GapKind::Mount) {
         screen.note(gaps::line(mount));
     }

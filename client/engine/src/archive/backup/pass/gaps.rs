@@ -15,7 +15,7 @@ use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
-use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::gaps::{Gap, GapKind, is_within};
 use crate::vault::path;
 
 /// A path that was not read, until its stand-in is known.
@@ -39,6 +39,16 @@ impl Pass<'_> {
         let gap = self.choices.judge(Gap::new(kind, &names::stored(path), bytes, has_stand_in));
         let is_open = !gap.accepted;
         self.stats.gaps.add(gap);
+        is_open
+    }
+
+    /// Records a remark. Returns false, and records nothing, if the member has accepted it.
+    pub(super) fn remark(&mut self, kind: GapKind, path: &Path) -> bool {
+        let gap = self.choices.judge(Gap::new(kind, &names::stored(path), 0, false));
+        let is_open = !gap.accepted;
+        if is_open {
+            self.stats.gaps.add(Gap { accepted: true, ..gap });
+        }
         is_open
     }
 
@@ -185,6 +195,11 @@ impl Pass<'_> {
                     }
                     bytes = bytes.max(copied);
                 }
+            }
+            // Otherwise the member would hear of these again each time that their disk is back.
+            let name = String::from_utf8_lossy(&names::stored(&path)).into_owned();
+            for remark in self.earlier_gaps.remarks().open().filter(|it| size.is_none() && is_within(&it.path, &name)) {
+                self.stats.gaps.add(Gap { accepted: true, ..remark.clone() });
             }
             self.gap(kind, &path, bytes, is_stored);
         }

@@ -1,0 +1,81 @@
+//! Finds a file's last stored version, and keeps it if the file is damaged or may be.
+
+use super::{Pass, Step};
+use crate::archive::backup::recheck::Finding;
+use crate::archive::backup::stat::looks_same;
+use crate::archive::walk::Found;
+use crate::os::FileMetadata;
+use crate::session::{Reader, Writer};
+use crate::vault::attributes::Provenance;
+use crate::vault::entry::Entry;
+use crate::vault::gaps::GapKind;
+
+/// Where the new snapshot gets a file's bytes from.
+pub(super) enum ContentSource {
+    /// The metadata decides, as usual.
+    Undecided,
+    /// This entry has them.
+    Stored(Entry),
+    /// The file must be read, whatever its metadata says.
+    Disk,
+    /// The file is damaged, and its sound version stands in. Nothing is left to do.
+    SoundVersion,
+}
+
+impl Pass<'_> {
+    /// `old` is the file's entry in the `parent`. This also fills the file's provenance in.
+    pub(super) async fn examine(
+        &mut self,
+        writer: &mut Writer,
+        parent: &Reader,
+        found: &mut Found,
+        old: Option<&Entry>,
+    ) -> ContentSource {
+        if !found.metadata.is_file() {
+            return ContentSource::Undecided;
+        }
+        let other = match old {
+            Some(old) if looks_same(old, found) => None,
+            _ => Box::pin(self.version_elsewhere(parent, found, old.is_some())).await,
+        };
+        let last = other.as_ref().map(|(reader, entry)| (reader, entry)).or(old.map(|old| (parent, old)));
+        let Some((reader, stored)) = last else { return ContentSource::Undecided };
+        let finding = self.rechecks.examine(reader, found, stored).await;
+        let altered_ns = match finding {
+            Finding::Altered => Some(found.metadata.mtime_ns()),
+            _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
+        };
+        found.provenance.altered_ns = altered_ns.filter(|_| self.remark(GapKind::Altered, &found.path));
+        match finding {
+            Finding::Nothing => ContentSource::Undecided,
+            Finding::Same => ContentSource::Stored(stored.clone()),
+            Finding::Damaged if !writer.has_lost(stored).await && self.keeps_sound_version(found) => {
+                self.steps.extend(other.map(|(_, entry)| Step::Done(found.key.clone().into(), Some(entry))));
+                ContentSource::SoundVersion
+            }
+            Finding::Damaged | Finding::Altered | Finding::Edited => ContentSource::Disk,
+        }
+    }
+
+    /// A file's version in a backup of another list of folders, or the sound version of a damaged file that has moved.
+    async fn version_elsewhere(
+        &mut self,
+        parent: &Reader,
+        found: &Found,
+        is_in_parent: bool,
+    ) -> Option<(Reader, Entry)> {
+        if let Some((reader, entry)) = self.related.newest(&found.key, is_in_parent).await {
+            return Some((reader.clone(), entry));
+        }
+        for former in self.rechecks.former_keys(found) {
+            for reader in [parent].into_iter().chain(self.related.last()) {
+                if let Ok(Some(sound)) = reader.get(former.as_bytes()).await
+                    && self.rechecks.has_moved(&former, reader, &sound, found).await
+                {
+                    return Some((reader.clone(), sound));
+                }
+            }
+        }
+        None
+    }
+}
