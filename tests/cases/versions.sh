@@ -61,3 +61,36 @@ case_rot_is_found_under_any_name_and_stays_known() {
     potluck gaps --accept disk/Family/wedding.mpg
     ends 1 has_problem altered
 }
+
+case_another_disk_counts_as_absent_until_it_is_confirmed() {
+    needs root mounts mkfs.ext4
+    vault
+    plugs old disk
+    tee disk/{1..4}.jpg <<<photo
+    keeps f disk
+    night
+    umount disk
+    plugs borrowed disk
+    echo strange >disk/1.jpg
+    ends 3 night
+    same "$(stored disk/1.jpg)" photo
+    plugs old moved
+    night
+    same "$(stored moved/4.jpg)" photo
+
+    plugs clone new
+    cp -a moved/[1-3].jpg new
+    echo added >new/5.jpg
+    umount moved new
+    plugs clone moved
+    ends 3 night
+    ends 3 night
+    same "$(stored moved/4.jpg) $(stored moved/5.jpg)" 'photo added'
+    potluck gaps --accept moved
+    night
+    ends 3 stored moved/4.jpg
+    umount moved
+    plugs blank moved
+    ends 3 night
+    same "$(stored moved/5.jpg)" added
+}

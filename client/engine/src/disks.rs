@@ -67,6 +67,10 @@ impl DiskKind {
     }
 }
 
+fn is_on_drive(Volume { source, file_system, .. }: &Volume) -> bool {
+    source.is_empty() || source.starts_with("/dev/") || file_system == "zfs"
+}
+
 /// The mounts at one moment, apart from those of vaults.
 #[derive(Debug, Default)]
 pub struct MountedDisks {
@@ -87,6 +91,11 @@ impl MountedDisks {
     /// The kind of what is mounted at this very path.
     pub(crate) fn kind_at(&self, path: &Path) -> Option<DiskKind> {
         self.volumes.get(path).map(|(kind, _)| *kind)
+    }
+
+    /// Whether a disk or a share is mounted at this very path, and not a file system in memory or of the kernel.
+    pub(crate) fn is_lasting_at(&self, path: &Path) -> bool {
+        self.volumes.get(path).is_some_and(|(kind, volume)| !kind.is_device() || is_on_drive(volume))
     }
 
     /// The kind of the disk that an absolute path lies on.
@@ -114,9 +123,9 @@ impl MountedDisks {
     /// Where the disks are mounted on which a person could keep something, apart from the system's own.
     #[must_use]
     pub fn for_storage(&self) -> Vec<PathBuf> {
-        let is_storage = |(kind, Volume { path, file_system, source, .. }): &&(DiskKind, Volume)| {
+        let is_storage = |(kind, volume @ Volume { path, file_system, .. }): &&(DiskKind, Volume)| {
             kind.is_device()
-                && (source.is_empty() || source.starts_with("/dev/") || file_system == "zfs")
+                && is_on_drive(volume)
                 && !["squashfs", "iso9660"].contains(&file_system.as_str())
                 && !OF_SYSTEM.iter().any(|folder| path.starts_with(folder))
                 && path != Path::new("/")

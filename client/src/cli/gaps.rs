@@ -97,7 +97,8 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
             let (name, kind) = (human::name(folder.path.as_bytes()), folder.kind.name());
             screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
         }
-        if found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Room)) && vault.nightly_profile().exists()
+        if found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room))
+            && vault.nightly_profile().exists()
         {
             screen.remark("The last run still counts as failed. 'potluck agent now' starts the next one.")?;
         }
@@ -143,6 +144,10 @@ pub(super) fn line(gap: &Gap) -> String {
 fn remedy(kind: GapKind) -> &'static str {
     match kind {
         GapKind::Disk => "connect the disk, and back up again ('potluck agent now')",
+        GapKind::Exchanged | GapKind::Cloned => {
+            "connect the earlier disk, or restore its files onto this one. If this disk is right as it is, accept the \
+             gap: the next backup then has only this disk's files"
+        }
         GapKind::Room => {
             "give more space ('potluck join --space'), or ask your friends to if yours is the largest disk. Or ask for \
              a larger quota, or 'potluck forget' old backups"

@@ -268,6 +268,9 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
+            if let Some(Err(error)) = self.setup.as_ref().map(|_| pass.note_disks()) {
+                tracing::warn!(%error, "cannot note which disks were backed up");
+            }
             if let Some(relatives) = relatives.filter(|_| snapshot.left_out == 0) {
                 relatives.end(session);
             }

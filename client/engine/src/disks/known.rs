@@ -1,7 +1,7 @@
 //! The disks of a computer's kept folders and copies. Layout: FORMAT.md, "A computer's set-up".
 //!
-//! A folder counts as moved only while it is missing, and its disk shows it at another mount point. So a new disk that
-//! takes the place of an old one keeps the folder, wherever the old one is plugged in.
+//! A folder counts as moved only while its disk shows it at another mount point, and its own place is empty or has a
+//! strange disk. So a clone or a confirmed new disk keeps the folder, wherever the old one is plugged in.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,13 +48,19 @@ impl KnownDisks {
         self.0.insert(folder.into(), disk);
     }
 
-    /// The new path of a folder whose disk is mounted elsewhere.
-    pub(crate) fn moved(&self, folder: &Path, mounted: &MountedDisks) -> Option<PathBuf> {
+    /// Whether a folder lies on another disk than the noted one.
+    pub(crate) fn is_on_other_disk(&self, folder: &Path, own: &Path, mounted: &MountedDisks) -> bool {
+        let id = mounted.separate_mount(folder, own).and_then(|point| mounted.identity_at(&point));
+        self.0.get(folder).and_then(|disk| disk.ids.first()).is_some_and(|known| Some(known) != id.as_ref())
+    }
+
+    /// The new path of a folder whose disk is mounted elsewhere. It `is_displaced` if a strange disk has its place.
+    pub(crate) fn moved(&self, folder: &Path, is_displaced: bool, mounted: &MountedDisks) -> Option<PathBuf> {
         let FolderOnDisk { inside, ids, .. } = self.0.get(folder).filter(|disk| !disk.ids.is_empty())?;
         let is_its_disk = |point: &&PathBuf| mounted.identity_at(point).is_some_and(|id| ids.contains(&id));
         let places = mounted.mount_points().filter(is_its_disk).map(|point| point.join(inside).components().collect());
         let places = Vec::<PathBuf>::from_iter(places);
-        if places.is_empty() || places.iter().any(|place| place == folder) || !mounted.lacks(folder) {
+        if places.is_empty() || places.iter().any(|place| place == folder) || !(is_displaced || mounted.lacks(folder)) {
             return None;
         }
         places.into_iter().find(|place| place.to_str().is_some() && !mounted.lacks(place))

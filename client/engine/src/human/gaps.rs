@@ -19,6 +19,8 @@ impl GapKind {
             Self::Mount => ("mount", "mount", "of a cloud or an encrypted folder"),
             Self::Damaged => ("damaged", "file", "with signs of damage on this computer's disk"),
             Self::Altered => ("altered", "file", "whose change may be damage"),
+            Self::Exchanged => ("exchanged", "folder", "with another disk in its place"),
+            Self::Cloned => ("cloned", "folder", "on a new disk that lacks some of its files"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }

@@ -38,7 +38,7 @@ impl Cause {
     /// The cause under which a gap is told.
     pub(crate) fn of_gap(kind: GapKind) -> Self {
         match kind {
-            GapKind::Disk => Self::Failed,
+            GapKind::Disk | GapKind::Exchanged => Self::Failed,
             GapKind::Room => Self::Room,
             GapKind::Damaged => Self::Rotten,
             _ => Self::LeftOut,

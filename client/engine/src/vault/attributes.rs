@@ -20,6 +20,7 @@ const TAG_ATIME: u64 = 20;
 const TAG_FLAGS: u64 = 22;
 const TAG_DOUBT: u64 = 24;
 const TAG_ALTERED: u64 = 26;
+const TAG_DISK: u64 = 27;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -29,17 +30,23 @@ const XATTR_NAME_LIMIT: usize = 255;
 pub(crate) struct Provenance {
     /// The file's bytes have changed in a way that may be damage, when it had this modification time.
     pub(crate) altered_ns: Option<i64>,
+    /// For a mount point, a hash of the identity of the disk whose files the backup has there.
+    pub(crate) disk: Option<Bytes>,
 }
 
 impl Provenance {
     pub(crate) fn of(entry: &Entry) -> Self {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| value);
-        Self { altered_ns: value(TAG_ALTERED).and_then(|value| value.first_chunk().copied()).map(i64::from_le_bytes) }
+        Self {
+            altered_ns: value(TAG_ALTERED).and_then(|value| value.first_chunk().copied()).map(i64::from_le_bytes),
+            disk: value(TAG_DISK).cloned(),
+        }
     }
 
     /// Adds it to a new entry.
     pub(crate) fn give(&self, entry: &mut Entry) {
         entry.other.extend(self.altered_ns.map(|ns| (TAG_ALTERED, Bytes::copy_from_slice(&ns.to_le_bytes()))));
+        entry.other.extend(self.disk.clone().map(|disk| (TAG_DISK, disk)));
     }
 }
 

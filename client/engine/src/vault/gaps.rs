@@ -54,6 +54,10 @@ pub enum GapKind {
     Damaged,
     /// Its bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
     Altered,
+    /// Another disk is mounted here, and was not read. Accepting the gap confirms that disk.
+    Exchanged,
+    /// The same, but the disk has most of the old files. It was read, and the files that it lacks are kept.
+    Cloned,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
@@ -75,6 +79,8 @@ const KINDS: &[GapKind] = &[
     GapKind::Mount,
     GapKind::Damaged,
     GapKind::Altered,
+    GapKind::Exchanged,
+    GapKind::Cloned,
 ];
 
 /// One path with a gap, or several of one kind in a folder.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use potluck_engine::nightly::{
-    Done, Ending, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
+    AgentFile, Done, Ending, Journal, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
     waits_for_first_friend,
 };
 
@@ -100,7 +100,9 @@ impl ProfileRun<'_> {
 
     fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {
         let screen = self.context.screen;
-        let moves = profile.follow_disks(vault).map_err(|why| screen.warn(failure::text(&why.into())));
+        let moves = profile
+            .follow_disks(vault, &Journal::read(vault).gaps)
+            .map_err(|why| screen.warn(failure::text(&why.into())));
         for (old, new) in moves.unwrap_or_default() {
             let [old, new] = [old, new].map(|path| human::path(&path));
             screen.warn(format!("the disk of {old} is mounted elsewhere, so {new} is kept in its place"));

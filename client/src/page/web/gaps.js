@@ -8,6 +8,8 @@ import { askAgain } from "./errand.js";
 /** Each kind's cause, and what mends it. */
 const KINDS = new Map([
   ["disk", "is missing or on an absent disk. Connect the disk"],
+  ["exchanged", "is on another disk than before, which is not backed up. Connect the earlier disk, or accept this one"],
+  ["cloned", "is on a new disk that lacks some of its files. Put them back, or accept this disk"],
   ["room", "has no room in your share. Give more space, or delete what you do not need"],
   ["unreadable", "cannot be read. Let your user read it"],
   ["link", "is a link to files outside the folders that are kept"],
@@ -34,7 +36,10 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
   const keep = button("Keep its files too", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
   const accept = button("Accept…", async () => {
     const later = paths > 1 ? " Nor will it warn of later files in that folder with the same trouble." : "";
-    if (!(await agrees(`Do without ${path} for good? Potluck will not warn of it again.${later}`, "Accept"))) return;
+    const question = ["exchanged", "cloned"].includes(kind)
+      ? `Back up the disk at ${path} as it is? Files that only the earlier disk had then count as deleted.`
+      : `Do without ${path} for good? Potluck will not warn of it again.${later}`;
+    if (!(await agrees(question, "Accept"))) return;
     await call("accept-gap", { kind, path });
     askAgain();
   });

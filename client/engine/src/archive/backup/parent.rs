@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
@@ -9,10 +11,12 @@ use bytes::Bytes;
 
 use super::Source;
 use super::stat::stamp;
+use crate::archive::databases;
 use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
 use crate::disks::MountedDisks;
-use crate::os::{NameBytes, names};
+use crate::known_paths::comes_and_goes;
+use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -67,6 +71,16 @@ pub(super) fn was_mounted(entry: &Entry) -> bool {
     entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
 }
 
+/// Whether a member would miss this file on a new disk. A database's log would even ruin a later version of it.
+pub(super) fn is_missed(key: &[u8]) -> bool {
+    !comes_and_goes(key, b"") && !databases::COMPANIONS.iter().any(|ending| key.ends_with(ending.as_bytes()))
+}
+
+/// Whether a local file is older than an entry, by more than FAT's rounding.
+pub(super) fn is_older(local: &Metadata, stored: &Entry) -> bool {
+    local.mtime_ns().saturating_add(2_000_000_000) < stored.mtime_ns
+}
+
 /// Whether a former mount point has gone.
 pub(super) fn is_removed(place: &Path) -> bool {
     MountedDisks::now().hung_target(place).is_none() && place.symlink_metadata().is_err()
@@ -85,7 +99,9 @@ pub(super) struct ParentScan<'r> {
     /// Unreadable paths found since the last key.
     pub(super) unread: Unread,
     /// Named paths that are missing altogether, and the places of absent disks.
-    missing: Unread,
+    pub(super) missing: Unread,
+    /// The places of disks that may be stale clones. The entries that those lack are kept.
+    pub(super) cloned: Unread,
     source: &'r Source<'r>,
     /// The places of the absent disks that were found since this was last emptied.
     pub(super) absent: Vec<PathBuf>,
@@ -100,6 +116,7 @@ impl<'r> ParentScan<'r> {
             scan,
             unread: Unread::default(),
             missing,
+            cloned: Unread::default(),
             source,
             absent: Vec::new(),
         })
@@ -167,6 +184,24 @@ impl<'r> ParentScan<'r> {
         }
     }
 
+    fn is_lacking_on_clone(&self, key: &[u8]) -> bool {
+        let is_absent = || {
+            place_of(key.strip_suffix(b"/").unwrap_or(key))
+                .symlink_metadata()
+                .is_err_and(|why| why.kind() == ErrorKind::NotFound)
+        };
+        self.cloned.has(key) && is_missed(key) && is_absent()
+    }
+
+    /// Whether a file on a clone is older than its `old` entry. A database must be stored together with its logs.
+    pub(super) fn has_newer_than_clone(&self, found: &Found, old: &Entry) -> bool {
+        found.metadata.is_file()
+            && is_older(&found.metadata, old)
+            && self.cloned.has(&found.key)
+            && is_missed(&found.key)
+            && !databases::may_be_one(found.size())
+    }
+
     /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
         let (mut found, mut gone, unread) = (None, Vec::new(), std::mem::take(&mut self.unread));
@@ -184,7 +219,7 @@ impl<'r> ParentScan<'r> {
                 if self.had_disk(&old, &entry) && !self.missing.is_below(&old) {
                     self.look_for_disk(&old, &gone);
                 }
-                gone.extend((!self.missing.has(&old)).then_some(old));
+                gone.extend((!self.missing.has(&old) && !self.is_lacking_on_clone(&old)).then_some(old));
             }
         }
         gone.retain(|old| !self.missing.is_below(old));

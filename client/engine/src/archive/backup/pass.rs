@@ -1,5 +1,6 @@
 //! One pass of a backup over its source. It decides which files to read and builds their entries.
 
+mod disks;
 mod gaps;
 mod half_sent;
 mod in_use;
@@ -363,7 +364,7 @@ impl<'a> Pass<'a> {
     async fn reach(
         &mut self,
         parent: &mut ParentScan<'_>,
-        found: &Found,
+        found: &mut Found,
     ) -> Result<Option<Option<Entry>>, SessionError> {
         let key = Bytes::from(found.key.clone());
         if let Err(error) = check_key(&key) {
@@ -382,7 +383,10 @@ impl<'a> Pass<'a> {
         {
             parent.await_disk(found.path.clone());
         }
-        if parent.lacks_disk(found, old.as_ref()).await? {
+        if parent.lacks_disk(found, old.as_ref()).await?
+            || (found.metadata.is_dir() && !Box::pin(self.admits_disk(parent, found, old.as_ref())).await?)
+            || old.as_ref().is_some_and(|old| parent.has_newer_than_clone(found, old))
+        {
             return Ok(None);
         }
         if found.metadata.is_placeholder() {
@@ -408,7 +412,7 @@ impl<'a> Pass<'a> {
         parent: &mut ParentScan<'_>,
         mut found: Found,
     ) -> Result<(), SessionError> {
-        let Some(old) = self.reach(parent, &found).await? else { return Ok(()) };
+        let Some(old) = self.reach(parent, &mut found).await? else { return Ok(()) };
         let key = Bytes::from(found.key.clone());
         let setup = self.setup.take_if(|_| found.metadata.is_dir());
         let is_described = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();

@@ -8,20 +8,28 @@ use potluck_proto::text::Text;
 use super::{FILE_LIMIT, Profile, ProfileError};
 use crate::archive::paths::as_stored;
 use crate::disks::MountedDisks;
-use crate::session::{Copies, VaultFolder};
+use crate::session::{Choices, Copies, VaultFolder};
+use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 impl Profile {
     /// Notes the disks of its folders, and saves the new paths of those that have moved. Returns each of those with
     /// its new path.
-    pub fn follow_disks(&mut self, vault: &VaultFolder) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
+    pub fn follow_disks(
+        &mut self,
+        vault: &VaultFolder,
+        last_gaps: &Gaps,
+    ) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
         // A profile with several backups is changed only by hand, and the run itself reports a mistake.
         let Ok(folders) = self.paths("paths") else { return Ok(Vec::new()) };
         let unnoted = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
         let mounted = MountedDisks::now();
         let known = vault.known_disks();
+        let gaps = Choices::of(vault).apply(last_gaps);
         let mut moves = Vec::new();
         for old in folders {
-            let Some(new) = known.moved(&old, &mounted) else { continue };
+            let name = as_stored(&old).to_string_lossy().into_owned();
+            let is_displaced = gaps.open().any(|gap| gap.kind == GapKind::Exchanged && is_within(&name, &gap.path));
+            let Some(new) = known.moved(&old, is_displaced, &mounted) else { continue };
             if self.may_move(&old, &new)? {
                 self.move_folder(&old, &new)?;
                 self.save()?;
@@ -33,7 +41,12 @@ impl Profile {
         let own = potluck_proto::os::canonical(vault.path()).map_err(unnoted)?;
         let noted = vault.change_known_disks(|known| {
             known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
-            folders.iter().for_each(|folder| known.note(folder, &own, false, &mounted));
+            for folder in &folders {
+                // Only the backup can tell whether another disk may take the place of the known one.
+                if !known.is_on_other_disk(folder, &own, &mounted) {
+                    known.note(folder, &own, false, &mounted);
+                }
+            }
         });
         noted.map(|()| moves).map_err(unnoted)
     }

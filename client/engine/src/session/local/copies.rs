@@ -144,7 +144,7 @@ impl Copies {
     /// Gives each copy whose disk is mounted elsewhere its new path.
     pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
         for old in Self::of(vault).all.keys() {
-            let moved = vault.known_disks().moved(old, &MountedDisks::now());
+            let moved = vault.known_disks().moved(old, false, &MountedDisks::now());
             let Some(new) = moved.filter(|new| !Self::of(vault).all.contains_key(new)) else { continue };
             vault.note_moved_folder(old, &new)?;
             Self::change(vault, |all| all.remove(old).map(|kept| all.insert(new, kept)))?;

@@ -75,7 +75,7 @@ impl Pass<'_> {
     }
 
     /// Notes a path that was not read, for [`Self::stand_in`]. Returns whether its gap is open.
-    fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
+    pub(super) fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
         self.lacking.push(Lacking { kind, path: path.into(), size });
         !self.choices.judge(Gap::new(kind, &names::stored(path), 0, false)).accepted
     }
