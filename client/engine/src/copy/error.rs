@@ -27,7 +27,8 @@ pub enum CopyError {
     NoState,
     #[error(
         "the disk with {name} is full. {KEPT}. Make room and run this again, or begin a new copy on a larger disk. \
-         If this copy was once complete, 'potluck copy {name} --free' deletes what your vault no longer has",
+         If this copy was once complete, 'potluck copy {name} --free' deletes what your vault no longer has, \
+         unless the vault lacks data",
         name = human::path(.0)
     )]
     Full(PathBuf),

@@ -260,7 +260,7 @@ impl CopyFolder {
     }
 
     /// Its sound states, oldest first, without their leftovers.
-    pub(super) fn states(&self) -> Vec<Saved> {
+    pub(crate) fn states(&self) -> Vec<Saved> {
         let states = self.times().into_iter().flatten().filter_map(|time_ms| self.state(time_ms).ok()?);
         states.map(|saved| Saved { leftovers: Default::default(), ..saved }).collect()
     }
@@ -274,11 +274,14 @@ impl CopyFolder {
     }
 
     /// Deletes the states that were outdated by this time, and then those of the `unneeded` stripes that only they
-    /// need. Returns these stripes.
+    /// need. Returns these stripes. An incomplete state outdates none.
     pub(crate) fn expire(&self, time_ms: u64, unneeded: &BTreeSet<StripeId>) -> Result<Vec<StripeId>, CopyError> {
         let (Some(first), Some(last)) = (self.last_state(time_ms)?, self.last_state(u64::MAX)?) else {
             return Ok(Vec::new());
         };
+        if first.holds_leftovers_back() || last.holds_leftovers_back() {
+            return Ok(Vec::new());
+        }
         self.times()?.range(..first.time_ms).try_for_each(|time_ms| remove(&self.file_at(*time_ms)))?;
         sync(&self.path.join(STATES))?;
         let expired = last.unneeded_by(first.time_ms, unneeded);

@@ -14,6 +14,9 @@ const MAGIC: &[u8; 8] = b"potstate";
 const VERSION: u16 = 1;
 const SUM_LEN: usize = 32;
 
+/// The time of each leftover of an incomplete state. It may be the last place of what that state has lost.
+const NEVER: u64 = u64::MAX;
+
 type Prefix = [u8; 8];
 
 fn prefix(StripeId(id): &StripeId) -> Prefix {
@@ -56,16 +59,29 @@ impl Saved {
         &self,
         (mut heads, table): (Vec<SignedHead>, wire::Table),
         unneeded: impl Iterator<Item = &'a StripeId>,
+        is_complete: bool,
         now_ms: u64,
     ) -> Option<Self> {
         heads.sort_by_key(SignedHead::id);
         heads.dedup();
         let time_ms = now_ms.max(self.time_ms.saturating_add(1));
-        let since = |stripe: Prefix| (stripe, self.leftovers.get(&stripe).copied().unwrap_or(time_ms));
-        let next = Self { time_ms, heads, table, leftovers: unneeded.map(prefix).map(since).collect() };
-        let is_new =
-            next.heads != self.heads || next.table != self.table || next.leftovers.values().any(|ms| *ms == time_ms);
-        is_new.then_some(next)
+        let since_ms = |stripe: Prefix| match is_complete {
+            true => self.leftovers.get(&stripe).copied().filter(|ms| *ms != NEVER).unwrap_or(time_ms),
+            false => NEVER,
+        };
+        let leftovers = BTreeMap::from_iter(unneeded.map(prefix).map(|stripe| (stripe, since_ms(stripe))));
+        let has_new_time = leftovers.iter().any(|(stripe, ms)| self.leftovers.get(stripe) != Some(ms));
+        (has_new_time || heads != self.heads || table != self.table).then_some(Self {
+            time_ms,
+            heads,
+            table,
+            leftovers,
+        })
+    }
+
+    /// Whether it lacks lost data, which earlier states may have.
+    pub(super) fn holds_leftovers_back(&self) -> bool {
+        self.leftovers.values().any(|ms| *ms == NEVER)
     }
 
     pub(crate) fn is_leftover(&self, stripe: &StripeId) -> bool {

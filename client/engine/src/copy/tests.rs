@@ -29,7 +29,7 @@ proptest! {
                 fs::create_dir_all(file.with_file_name("")).and_then(|()| fs::write(file, b"")).unwrap();
             }
             let (present, last) = (copy.stripes().unwrap(), copy.last_state(u64::MAX).unwrap().unwrap_or_default());
-            if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), now_ms).filter(|_| fate > 0) {
+            if let Some(next) = last.next((Vec::new(), table), present.difference(&needed), fate != 1, now_ms).filter(|_| fate > 0) {
                 copy.commit(&next).unwrap();
                 assert_eq!(copy.last_state(u64::MAX).unwrap().as_ref(), Some(&next));
                 states.push((next.time_ms, needed));
@@ -43,6 +43,16 @@ proptest! {
 }
 
 #[test]
+fn a_leftover_ages_only_from_the_next_complete_state() {
+    let stripes = BTreeSet::from([StripeId([7; 32])]);
+    let next = |last: &Saved, is_complete, now_ms| last.next(Default::default(), stripes.iter(), is_complete, now_ms);
+    let incomplete = next(&next(&Saved::default(), true, 1).unwrap(), false, 2).unwrap();
+    assert!(incomplete.unneeded_by(1000, &stripes).is_empty() && next(&incomplete, false, 3).is_none());
+    let complete = next(&incomplete, true, 1000).unwrap();
+    assert_eq!([999, 1000].map(|ms| complete.unneeded_by(ms, &stripes).len()), [0, 1]);
+}
+
+#[test]
 fn a_state_is_laid_out_as_documented_and_any_change_shows() {
     let table = wire::Table {
         charters: vec!["c".into()],
@@ -50,7 +60,7 @@ fn a_state_is_laid_out_as_documented_and_any_change_shows() {
         vaults: vec!["v".into()],
         ..Default::default()
     };
-    let state = Saved::default().next((Vec::new(), table), [StripeId([7; 32])].iter(), 5).unwrap();
+    let state = Saved::default().next((Vec::new(), table), [StripeId([7; 32])].iter(), true, 5).unwrap();
     let time = 5_u64.to_le_bytes();
     let body = [&b"potstate\x01\x00"[..], &time, b"\x00\x01\x01r\x01c\x01", &[7; 8], &time, b"\x01v"].concat();
     let bytes = [&body[..], blake3::hash(&body).as_bytes()].concat();

@@ -90,6 +90,9 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     if given_back > 0 {
         screen.remark(format!("The cluster had lost {}, and has them again.", human::count(given_back, "block")))?;
     }
+    if updated.salvaged_bytes > 0 {
+        screen.remark(format!("Mended {} of lost data.", human::size(updated.salvaged_bytes)))?;
+    }
     Ok(match (updated.lost, not_taken) {
         (0, 0) => ExitCode::Success,
         (0, _) => ExitCode::Unavailable,
@@ -138,6 +141,9 @@ pub(crate) async fn update(
     if updated.lost > 0 {
         let (blocks, name) = (human::count(updated.lost, "lost block"), human::path(path));
         screen.warn(format!("the copy lacks {blocks}: 'potluck check --from {name}' names the files"));
+    }
+    if updated.lost > 0 && updated.leftovers > 0 {
+        screen.warn("until that loss is mended or accepted, the copy keeps all its earlier states, and with them any erased files");
     }
     if updated.mended > 0 {
         Copies::note_damage(vault, path, now_ms)?;

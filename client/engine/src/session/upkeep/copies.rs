@@ -2,9 +2,11 @@
 //!
 //! The state is written last, and a stripe is deleted only after all states that need it. So each state that a copy
 //! has can be restored, wherever an update has ended. Only a person can ask to free a full disk at the last one's cost.
+//! Nothing is deleted while the vault lacks data, since an earlier state may have it.
 
 mod freeing;
 pub(in crate::session) mod giving_back;
+mod mending;
 pub(in crate::session) mod reading;
 
 use std::collections::BTreeSet;
@@ -24,7 +26,7 @@ use crate::session::history::state::Heads;
 use crate::session::read::fetch::Source;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{Whose, all_trees};
-use crate::session::{Freshness, OwnClock, Progress, Session, SessionError};
+use crate::session::{Freshness, OwnClock, Progress, Session, SessionError, is_loss};
 use crate::vault::commit::{Commit, RootPointer};
 
 /// Stripes that are fetched at once.
@@ -98,6 +100,8 @@ pub struct Updated {
     pub leftovers: u64,
     /// Those that the cluster had lost, and has again.
     pub given_back: u64,
+    /// The stored bytes of lost data that the vault has got again from other places, such as the copy's earlier states.
+    pub salvaged_bytes: u64,
     /// Those that it has lost, and has not taken.
     pub not_taken: u64,
     /// Why it has not taken the last of those.
@@ -122,10 +126,42 @@ struct Update<'a> {
 pub(in crate::session) async fn update(
     session: &Session,
     copy: &CopyFolder,
-    UpdateOptions { verifies_all, accepts_loss, frees }: UpdateOptions,
+    options: UpdateOptions,
     progress: &Progress,
 ) -> Result<Updated, UpdateError> {
-    let (update, vault, mut done) = (Update { session, copy, progress }, session.vault_id(), Updated::default());
+    let update = Update { session, copy, progress };
+    let first = Box::pin(follow(&update, options)).await;
+    let may_help = match &first {
+        Ok(done) => done.lost > 0 && done.leftovers > 0,
+        Err(why) => matches!(why, UpdateError::Session(why) if is_loss(why)),
+    };
+    if !may_help || session.cluster().is_folders() || session.may_remove().is_err() {
+        return first;
+    }
+    let mended = Box::pin(update.mend_vault()).await;
+    let Ok(salvaged_bytes @ 1..) = mended.inspect_err(|error| tracing::warn!(%error, "a copy cannot mend its vault"))
+    else {
+        return first;
+    };
+    let first = first.unwrap_or_default();
+    let second = Box::pin(follow(&update, UpdateOptions { verifies_all: false, ..options })).await?;
+    Ok(Updated {
+        salvaged_bytes,
+        fetched: first.fetched + second.fetched,
+        fetched_bytes: first.fetched_bytes + second.fetched_bytes,
+        verified: first.verified.max(second.verified),
+        mended: first.mended + second.mended,
+        given_back: first.given_back + second.given_back,
+        ..second
+    })
+}
+
+/// Brings the copy to the vault's newest state.
+async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, UpdateError> {
+    let UpdateOptions { verifies_all, accepts_loss, frees } = options;
+    let Update { session, copy, .. } = *update;
+    let vault = session.vault_id();
+    let mut done = Updated::default();
     let (_lock, last, mut present, sources) = update
         .on_disk(PASS_DEADLINE, move |copy| {
             let mut sources = Sources::new(vault);
@@ -152,22 +188,23 @@ pub(in crate::session) async fn update(
         return Err(CopyError::GivenUp(human::path(copy.path())).into());
     }
     done.blocks = stripes.len() as u64;
+    let kept = &present & &stripes;
+    let damaged = update.damaged(&kept, verifies_all, &footprint, &mut done).await?;
+    let wanted = &(&stripes - &kept) | &damaged;
+    let unneeded = &present - &stripes;
     // This comes first, as it may make the room for the rest.
-    if lost_heads.is_empty() && has_nodes {
+    if lost_heads.is_empty() && has_nodes && (unneeded.is_empty() || update.can_fetch(&wanted).await) {
         let until_ms = session.now_ms().saturating_sub(session.guard().delay.max(LEAST_DELAY).as_millis() as u64);
-        let unneeded = &present - &stripes;
         let expired = match frees {
             true => update.free(&stripes - &present, unneeded).await?,
             false => update.on_disk(PASS_DEADLINE, move |copy| copy.expire(until_ms, &unneeded)).await?,
         };
         done.deleted = expired.iter().filter(|stripe| present.remove(stripe)).count() as u64;
     }
-    let kept = &present & &stripes;
-    let damaged = update.damaged(&kept, verifies_all, &footprint, &mut done).await?;
     if has_nodes {
         update.give_back(&kept - &damaged, (&lost_heads, newest_sweep(&heads)), &mut done).await?;
     }
-    let lost = match update.fetch(&(&stripes - &kept) | &damaged, &footprint, &mut done).await {
+    let lost = match update.fetch(wanted, &footprint, &mut done).await {
         Err(why) if frees && done.deleted > 0 => return Err(CopyError::after_freeing(&why).into()),
         lost => lost?,
     };
@@ -176,7 +213,7 @@ pub(in crate::session) async fn update(
     stripes.retain(|stripe| present.contains(stripe) || !lost.contains(stripe));
     let table = of_vault(&session.cluster().members().table().to_wire(), vault);
     done.leftovers = present.difference(&stripes).count() as u64;
-    let next = last.next((heads, table), present.difference(&stripes), session.now_ms());
+    let next = last.next((heads, table), present.difference(&stripes), lost.is_empty(), session.now_ms());
     update
         .on_disk(PASS_DEADLINE, move |copy| {
             copy.write_guides()?;
@@ -304,6 +341,11 @@ impl Update<'_> {
             0 => Ok(lost),
             lacking => Err(CopyError::Lacking(lacking).into()),
         }
+    }
+
+    /// Whether the nodes that are up have all of these stripes.
+    async fn can_fetch(&self, stripes: &BTreeSet<StripeId>) -> bool {
+        self.session.cluster().missing_among_present(&Vec::from_iter(stripes.iter().copied())).await.stripes.is_empty()
     }
 
     /// Whether a stripe that cannot be read would stay so with all absent nodes back.

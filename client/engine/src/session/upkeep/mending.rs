@@ -114,6 +114,15 @@ impl Writer {
     /// Mends all trees as far as it can, and commits that. Data that sleeping nodes may have is not lost, and stays.
     /// The nodes miss the lost stripes until the next prune.
     pub(crate) fn mend<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
+        self.mend_from(Vec::new(), progress)
+    }
+
+    /// The same, and it also stores again the lost chunks that can be read by way of these `earlier` trees.
+    pub(super) fn mend_from<'a>(
+        &'a mut self,
+        earlier: Trees,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<Mended, SessionError>> {
         Box::pin(async move {
             self.session.may_remove()?;
             self.upload.write_to_catalog();
@@ -131,7 +140,11 @@ impl Writer {
             progress.total.store(lost_bytes, Ordering::Relaxed);
 
             self.upload.source = Source::Salvage;
-            let linked = self.link_to_copies(&lost, &reader, trees, progress).await;
+            let linked = async {
+                let wanted = self.link_to_copies(&lost, &reader, trees, progress).await?;
+                self.store_again(wanted, &lost, &reader, earlier, progress).await
+            }
+            .await;
             self.upload.read_through_catalog();
             linked?;
             self.checkpoint(progress).await?;
@@ -144,13 +157,14 @@ impl Writer {
     }
 
     /// Searches all trees for copies. A long search commits what it has found, so an interruption loses little.
+    /// Returns the prefixes of the chunks that have none.
     async fn link_to_copies(
         &mut self,
         lost: &HashSet<StripeId>,
         reader: &Reader,
         trees: Trees,
         progress: &Progress,
-    ) -> Result<(), SessionError> {
+    ) -> Result<HashSet<u64>, SessionError> {
         let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
         let mut search = CopySearch::for_chunks_in(lost, reader, trees.clone()).await;
         let mut all = Traversal::over(reader.keys(), trees);
@@ -171,9 +185,52 @@ impl Writer {
                 let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
                 self.link(&job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
                 if is_done {
-                    return Ok(());
+                    return Ok(search.wanted);
                 }
                 self.try_checkpoint(progress).await?;
+            }
+        }
+    }
+
+    /// A sweep has condemned the stripes of `earlier` trees, so their chunks need new places.
+    async fn store_again(
+        &mut self,
+        mut wanted: HashSet<u64>,
+        lost: &HashSet<StripeId>,
+        reader: &Reader,
+        earlier: Trees,
+        progress: &Progress,
+    ) -> Result<(), SessionError> {
+        let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
+        let mut all = Traversal::over(reader.keys(), earlier);
+        let mut places = HashMap::new();
+        loop {
+            let met = if wanted.is_empty() { None } else { all.next(reader).await };
+            let is_done = met.is_none();
+            if let Some(Visit::Chunk(_, chunk)) = met
+                && wanted.contains(&id_prefix(&chunk.id))
+                && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
+            {
+                let id = chunk.id;
+                match self.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
+                    Ok(sealed) => {
+                        // As for repair, no quota may stop this.
+                        self.upload.ignore_quota();
+                        places.insert(id, self.upload.pack_moved(&sealed, progress).await?);
+                        wanted.remove(&id_prefix(&id));
+                    }
+                    Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
+                }
+            }
+            if !places.is_empty() && (is_done || self.is_checkpoint_due(CHECKPOINT_INTERVAL) || places.len() >= COPIES)
+            {
+                let places = std::mem::take(&mut places);
+                let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
+                self.link(&job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
+                self.try_checkpoint(progress).await?;
+            }
+            if is_done {
+                return Ok(());
             }
         }
     }

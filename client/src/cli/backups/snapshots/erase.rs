@@ -124,7 +124,7 @@ const TRASH: &str = "The machines keep what is freed in their trash, encrypted, 
                      they are off. Until then, any computer of yours can still fetch it from there.";
 
 const COPIES: &str = "A copy on a disk keeps it for about a month after the copy's next update, and for as long as that \
-                      disk is unplugged.";
+                      disk is unplugged or the copy lacks lost data.";
 
 const UNFINISHED: &str = "Some of its bytes lie among other data that has no room to move now. This computer's later \
                           prunes remove them.";
