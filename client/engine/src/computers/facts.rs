@@ -30,6 +30,12 @@ pub(crate) fn series_of(ListedSnapshot { by, snapshot, .. }: &ListedSnapshot) ->
     blake3::hash(encoder.as_slice()).to_hex()[..32].into()
 }
 
+/// What the versions of one backup share through tagging, erasing and undoing. It proves nothing about their files.
+pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
+    let signer = signer_of(listed).map_or_else(|| listed.snapshot.host.clone(), |device| device.to_string());
+    format!("{signer} {} {}", listed.snapshot.time_ms, selection_id(&listed.snapshot.paths, &[]))
+}
+
 /// Whether a quoted text in the profile ends in this path's last name. Version 0.4.0 has left no better sign of the
 /// paths that a record was made for. A path that is missed here only keeps its backups.
 fn mentions(setup: &Setup, path: &[u8]) -> bool {

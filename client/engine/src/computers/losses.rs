@@ -6,7 +6,7 @@ use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
 use super::comparison::{StandIns, large_loss, large_loss_in_move};
-use super::facts::{setup_in, signer_of};
+use super::facts::{lineage_of, setup_in, signer_of};
 use super::notes::{LargeLoss, Notes};
 use super::{DAY_MS, VANISHED_MS};
 use crate::human;
@@ -77,7 +77,7 @@ pub async fn recent_losses(
     let last_ms = backups.last().map_or(0, |last| last.snapshot.made_ms(now_ms));
     let mut losses = Notes::readable(session, state).await?.losses(devices);
     losses.retain_mut(|loss| {
-        loss.before = backups.iter().find(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
+        loss.before = backups.iter().rfind(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
         loss.before.is_some() && loss.is_promised(last_ms)
     });
     for at in backups.len().saturating_sub(COMPARED)..backups.len() {
@@ -106,9 +106,15 @@ pub(crate) fn complete_backups<'a>(
     now_ms: u64,
 ) -> Vec<&'a ListedSnapshot> {
     let signed = snapshots.iter().filter(|it| signer_of(it).is_some_and(|signer| devices.contains(&signer)));
-    signed
-        .filter(|it| it.snapshot.complete && !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms))
-        .collect()
+    let complete =
+        signed.filter(|it| it.snapshot.complete && !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms));
+    fullest_versions(&Vec::from_iter(complete))
+}
+
+/// An erased version beside a whole one is no loss. A guest's all count, as a thief can give a backup any time.
+pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
+    let versions = sorted.chunk_by(|one, other| one.by.or(other.by).is_none() && lineage_of(one) == lineage_of(other));
+    versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
 /// The large losses of a `new` backup. Each folder is compared with the last of the `earlier` snapshots that had it.

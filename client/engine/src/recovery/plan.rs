@@ -11,6 +11,7 @@ use super::absent_disks::AbsentFolder;
 use super::computers::{List, LostComputer};
 use super::places::{Places, below, usual_home};
 use crate::archive::size_of;
+use crate::computers::facts::lineage_of;
 use crate::computers::{LargeLoss, recent_losses};
 use crate::human;
 use crate::session::{Freshness, Session, SessionError, State, UnaskedLoss};
@@ -26,6 +27,9 @@ const RECENT_MS: u64 = 30 * 86_400_000;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) snapshot: String,
+    /// Finds the backup after it has got another id.
+    #[serde(default)]
+    pub(super) lineage: String,
     pub(super) path: Vec<u8>,
     /// Paths below it that only other parts bring.
     pub(super) without: Vec<Vec<u8>>,
@@ -173,7 +177,7 @@ impl Plan {
                 let is_in_home = !old_home.is_empty() && below(&path, old_home.as_bytes()).is_some();
                 absent
                     .extend((kept == main && !is_in_home).then(|| AbsentFolder::of(computer, &path, bytes)).flatten());
-                parts.push(Part { snapshot: kept.id.clone(), path, without, newer });
+                parts.push(Part { snapshot: kept.id.clone(), lineage: lineage_of(kept), path, without, newer });
                 total += bytes;
             }
             if parts.len() > newer || kept == main {

@@ -10,10 +10,12 @@ use super::disks::resolved;
 use super::places::Places;
 use super::plan::{Part, Plan};
 use crate::archive::OutdatedFiles;
+use crate::computers::facts::lineage_of;
 use crate::os::names;
 use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
+use crate::vault::snapshot::Snapshot;
 
 /// The snapshots that can be read now.
 pub(super) struct Backups<'a> {
@@ -43,9 +45,15 @@ impl<'a> Backups<'a> {
         Ok(Self { session, state, all, may_lack_some })
     }
 
+    /// The part's very snapshot, or else another version of that backup.
+    fn snapshot_of(&self, part: &Part) -> Option<&Snapshot> {
+        let exact = self.all.iter().find(|kept| kept.id == part.snapshot);
+        Some(&exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))?.snapshot)
+    }
+
     /// A reader of the part's snapshot, and that snapshot's time.
     pub(super) fn of(&self, part: &Part) -> Option<(Reader, u64)> {
-        let snapshot = &self.all.iter().find(|kept| kept.id == part.snapshot)?.snapshot;
+        let snapshot = self.snapshot_of(part)?;
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
     }
 

@@ -127,6 +127,14 @@ impl Session {
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.now_ms();
         kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
+        // The fullest version of a backup counts as its newest.
+        for versions in
+            kept.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
+        {
+            versions.sort_by_key(|kept| {
+                (kept.snapshot.made_ms(now_ms), kept.snapshot.files.as_ref().map(|root| root.count))
+            });
+        }
         Ok((kept, unlisted))
     }
 

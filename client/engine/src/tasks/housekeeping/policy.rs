@@ -76,6 +76,8 @@ pub(super) enum Protected {
     /// Those that have changed at all. A thief could ruin a file by many small changes. The first backup with a
     /// version stays too, since a recovery after a theft takes no later one.
     EveryVersion,
+    /// All files. The next backup is only a fuller version of this one, as after an erasure was undone.
+    OwnFiles,
 }
 
 /// A backup that no rule keeps.
@@ -115,18 +117,23 @@ impl ThinningTerms<'_> {
     pub(super) fn propose<'b>(&self, backups: &[KnownBackup<'b>]) -> ThinningProposal<'b> {
         let mut proposal = ThinningProposal::default();
         for series in self.judge(backups) {
-            let kept = self.kept_by_calendar(&series);
+            // The versions of one backup have one time, and the calendar keeps them together.
+            let time_ms = |backup: &JudgedBackup<'_>| backup.listed.snapshot.time_ms;
+            let kept = BTreeSet::from_iter(self.kept_by_calendar(&series).iter().map(|place| time_ms(&series[*place])));
             for (place, (backup, next)) in series.iter().zip(&series[1..]).enumerate() {
                 let listed = backup.listed;
                 let born_ms = if self.doubts(listed) { backup.known_ms } else { listed.snapshot.time_ms };
                 let is_young = self.now_ms.saturating_sub(born_ms) <= YOUNG_MS;
                 let is_spared = self.losses.iter().any(|loss| loss.follows(listed) && loss.is_promised(self.now_ms));
-                if kept.contains(&place) || is_young || is_spared {
+                let has_fuller_version = time_ms(next) == time_ms(backup);
+                let is_kept = kept.contains(&time_ms(backup)) || is_young;
+                if is_spared || (is_kept && (!has_fuller_version || self.doubts(listed))) {
                     continue;
                 }
                 proposal.awaits_notice |= backup.wish.thinning == Consent::Unsaid;
                 if backup.wish.thinning == Consent::Given && !backup.is_witness {
-                    let protected = self.protected(backup, next);
+                    let later = series[place..].iter().find(|it| time_ms(it) != time_ms(backup)).unwrap_or(next);
+                    let protected = if is_kept { Protected::OwnFiles } else { self.protected(backup, later) };
                     proposal.candidates.push(Candidate { series: proposal.series.len(), place, protected });
                 }
             }

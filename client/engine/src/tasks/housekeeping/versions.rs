@@ -34,13 +34,17 @@ impl LastVersions<'_> {
         for candidate in &proposal.candidates {
             let series = &proposal.series[candidate.series];
             let kept = series[candidate.place];
-            let later = &series[candidate.place + 1..];
+            let versions =
+                series[candidate.place + 1..].chunk_by(|one, other| one.snapshot.time_ms == other.snapshot.time_ms);
+            let later = &Vec::from_iter(versions.filter_map(|versions| versions.last().copied()));
             let next = later[0];
             if thinned.gone.len() >= proposal.most || self.has_last_sound_version(kept, next, later).await? {
                 continue;
             }
             let is_needed = match candidate.protected {
                 Protected::Nothing => false,
+                Protected::OwnFiles if self.has_own_files(kept, next).await? => continue,
+                Protected::OwnFiles => false,
                 Protected::VanishedFiles | Protected::GivenUpForRoom => {
                     self.has_last_version(kept, next, &choices).await?
                 }
@@ -69,6 +73,20 @@ impl LastVersions<'_> {
             }
         }
         Ok(differences.has_moved())
+    }
+
+    async fn has_own_files(&self, kept: &ListedSnapshot, fuller: &ListedSnapshot) -> Result<bool, SessionError> {
+        let reader = self.reader(kept);
+        let mut differences = reader.differences(&self.reader(fuller));
+        while let Some(difference) = differences.next().await? {
+            if difference
+                .left
+                .is_some_and(|own| difference.right.is_none_or(|it| !self.session.same_content(&own, &it)))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn reader(&self, kept: &ListedSnapshot) -> Reader {

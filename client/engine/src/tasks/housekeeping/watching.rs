@@ -2,7 +2,7 @@
 
 use super::policy::thins_itself;
 use super::{Chores, Housekeeping};
-use crate::computers::losses::{complete_backups, losses_of, were};
+use crate::computers::losses::{complete_backups, fullest_versions, losses_of, were};
 use crate::computers::notes::Notes;
 use crate::computers::{self, Note, VANISHED_MS};
 use crate::session::ListedSnapshot;
@@ -37,6 +37,7 @@ impl Housekeeping<'_> {
         let is_in_order = |kept: &&ListedSnapshot| self.made.contains(&kept.id) || !kept.snapshot.is_ahead(now_ms);
         let mut own = Vec::from_iter(all.iter().filter(is_like).filter(is_in_order));
         own.sort_by_key(|kept| (self.made.contains(&kept.id), kept.snapshot.made_ms(now_ms)));
+        let own = fullest_versions(&own);
         // A backup that a person has started, or whose run was killed, has not been compared yet.
         let is_new = |kept: &ListedSnapshot| {
             self.made.contains(&kept.id) || (1..kept.snapshot.made_ms(now_ms)).contains(&chores.compared_ms)
