@@ -2,6 +2,7 @@
 //!
 //! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
 
+pub mod exclusions;
 mod rewriting;
 
 use std::collections::BTreeSet;
@@ -138,6 +139,7 @@ impl Erasure {
     ) -> Result<Erased, TaskError> {
         session.may_remove()?;
         Box::pin(self.rewrite(session, observer)).await?;
+        exclusions::note_erased(session, &self.target.name)?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 

@@ -51,6 +51,7 @@ pub use self::history::state::{Freshness, Rollback, State};
 pub use self::local::catalog::fault::CatalogFault;
 pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::choices::Choices;
+pub(crate) use self::local::choices::ErasedPath;
 #[doc(hidden)]
 pub use self::local::copies::{Copies, KeptCopy};
 pub(crate) use self::local::erasures::Erasures;

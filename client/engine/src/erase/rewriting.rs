@@ -18,7 +18,7 @@ pub(super) struct Target {
     file: Bytes,
     folder: Bytes,
     /// As a gap names it.
-    name: String,
+    pub(super) name: String,
 }
 
 impl Target {

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::erase::exclusions;
 use serde_json::json;
 
 use super::snapshots::row;
@@ -57,6 +58,7 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
     for kept in tasks::undelete::undelete(&session, &forgotten, &undelete.ids, screen).await? {
         screen.remark(format!("snapshot {} is back", short(&kept.id)))?;
     }
+    end_undone_erasures(screen, &session).await;
     session.close().await;
     Ok(ExitCode::Success)
 }
@@ -70,8 +72,17 @@ async fn since(screen: &Screen, session: Session, since_ms: u64) -> anyhow::Resu
     if undone.state_ms > since_ms {
         screen.warn(format!("the vault's history begins only at {}", human::date(undone.state_ms)));
     }
+    end_undone_erasures(screen, &session).await;
     session.close().await;
     tell_undone(screen, &undone)
+}
+
+/// After a failure, the next nightly run tries again.
+pub(crate) async fn end_undone_erasures(screen: &Screen, session: &Session) {
+    match Box::pin(exclusions::end_undone(session)).await {
+        Ok(sentences) => sentences.iter().for_each(|sentence| screen.warn(sentence)),
+        Err(why) => screen.warn(format!("cannot tell whether an erased path is to be backed up again: {why}")),
+    }
 }
 
 pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<ExitCode> {

@@ -7,17 +7,18 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use potluck_engine::nightly::{
     AgentFile, Done, Ending, Journal, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
-    waits_for_first_friend,
+    unattended, waits_for_first_friend,
 };
 
 use super::recovering;
 use super::step::{Step, Task, backup_vaults, cause};
+use crate::cli::backups::undelete::end_undone_erasures;
 use crate::cli::context::Context;
 use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
 use crate::cli::{exit_code, failure, signalled};
 use crate::machine::scheduled::had_nightly;
-use crate::session::{Lineage, VaultFolder};
+use crate::session::{Choices, Lineage, Session, VaultFolder};
 use crate::{ExitCode, human};
 
 const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
@@ -47,6 +48,9 @@ impl ProfileRun<'_> {
     async fn run_profile(&self, report: &mut RunReport) -> anyhow::Result<()> {
         let Context { screen, options, environment, .. } = self.context;
         let nightly = nightly_vault(self.path);
+        if let Some((_, vault)) = nightly.as_ref().filter(|(_, vault)| !Choices::of(vault).erased.is_empty()) {
+            Box::pin(self.follow_erasures(vault)).await;
+        }
         let mut profile = match &nightly {
             // A profile that has vanished is a failure. One that was never written has no folders yet.
             Some((_, vault)) if self.is_agents && !had_nightly(vault) => Profile::nightly(vault)?,
@@ -96,6 +100,16 @@ impl ProfileRun<'_> {
             self.clean_up(command, report);
         }
         Ok(())
+    }
+
+    /// Another computer may have undone an erasure. If the vault does not open, the backup will say why.
+    async fn follow_erasures(&self, vault: &VaultFolder) {
+        if let Ok(device) = unattended(vault)
+            && let Ok(session) = Session::open(&self.context.environment, device, None).await
+        {
+            end_undone_erasures(self.context.screen, &session).await;
+            session.close().await;
+        }
     }
 
     fn follow_disks(&self, profile: &mut Profile, vault: &VaultFolder) {

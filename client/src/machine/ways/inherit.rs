@@ -148,9 +148,12 @@ impl Inheritance {
             (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
             plain = usual_part(&rest);
         }
-        if let Some(Choices { accepted, .. }) = &mut choices {
+        if let Some(Choices { accepted, erased, .. }) = &mut choices {
             let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
             *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
+            for paths in erased.iter_mut().flat_map(|it| [&mut it.dropped, &mut it.excluded]) {
+                *paths = paths.iter().filter_map(|path| places.of_setting(path.to_str()?)).collect();
+            }
         }
         // The agent writes only where it finds a copy of this vault. But even a look can reach a thief's server.
         let goes_on = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();

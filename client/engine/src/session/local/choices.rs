@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +31,23 @@ pub struct Choices {
     /// The nightly backups begin when the club has a second machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_friend: bool,
+    /// The erasures that have changed the nightly profile.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub erased: Vec<ErasedPath>,
+}
+
+/// A path that was erased from the backups of a host, and what that has changed in the nightly profile.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasedPath {
+    pub(crate) path: String,
+    pub(crate) host: String,
+    /// `None` until the backups are rewritten.
+    pub(crate) erased_ms: Option<u64>,
+    /// The folders that have left `paths`.
+    pub dropped: Vec<PathBuf>,
+    /// The paths that have joined `exclude-path`.
+    pub excluded: Vec<PathBuf>,
 }
 
 impl StateFile for Choices {

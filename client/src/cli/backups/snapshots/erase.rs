@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use potluck_engine::erase::{ErasePreview, Erased, Erasure};
+use potluck_engine::erase::{ErasePreview, Erased, Erasure, exclusions};
 use potluck_engine::nightly::Profile;
 use potluck_engine::recovery::Recovery;
 use potluck_proto::text::same_name;
@@ -71,7 +71,9 @@ impl<'a> Erasing<'a> {
         // A backup that is running would build on a snapshot that has the path.
         let turn = AgentFolder::of(&context.home).turn(vault).ok();
         let _turn = turn.context("a backup is running, so nothing was erased. Try again after it")?;
-        let is_left_out = self.edited_profile()?.map(|profile| profile.save()).transpose()?.is_some();
+        let edited = self.edited_profile()?;
+        edited.iter().try_for_each(|profile| exclusions::leave_out(self.session, &self.path, profile))?;
+        let is_left_out = edited.is_some();
         let progress = Arc::new(Progress::default());
         let mut meter = Meter::bytes(context.screen, "pruning", 0);
         meter.follow(&progress, self.session);
