@@ -167,6 +167,7 @@ fn remedy(kind: GapKind) -> &'static str {
             "open the file. If it is damaged, 'potluck find NAME' lists its earlier versions. Once it is right, \
              'potluck gaps --accept PATH' lets the earlier version be thinned out"
         }
+        GapKind::Erased => "back up again, or leave that path out here too. 'potluck undelete' undoes the erasure",
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",

@@ -1,13 +1,16 @@
 //! Rewrites one snapshot without a path. Its author, time, set-up and other gaps stay.
 //!
 //! Its list of paths stays too, as that list says which series of backups it belongs to.
+//! Another computer's snapshot gets a gap at the folder above the path, so that that computer does not say Yes.
 
 use bytes::Bytes;
 
 use crate::archive::databases::{self, COMPANIONS, HEADER};
+use crate::computers::facts::signer_of;
+use crate::computers::own_devices;
 use crate::session::{Draft, ListedSnapshot, Reader, SessionError, Writer};
 use crate::vault::entry::{Entry, HALF_SENT_PREFIX, Kind};
-use crate::vault::gaps::{Gaps, is_within};
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 use crate::vault::path;
 use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
@@ -90,9 +93,15 @@ impl Target {
                 Setup::give(record.clone(), &mut first);
             }
             let recorded = Gaps::of(&old_first, header.time_ms);
-            if recorded.is_some() || Gaps::names(&first, &self.name) {
+            let above = [b"/", path::parent(&self.file).strip_suffix(b"/").unwrap_or_default()].concat();
+            let is_foreign = signer_of(old).is_some_and(|signer| !own_devices(writer.session()).contains(&signer));
+            let news =
+                (is_foreign && !header.is_of_present_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
+            if news.is_some() || recorded.is_some() || Gaps::names(&first, &self.name) {
                 let all = recorded.unwrap_or_else(|| Gaps::unnamed(header.left_out));
-                let gaps = Gaps::from_iter(all.all().iter().filter(|gap| !is_within(&gap.path, &self.name)).cloned());
+                let gaps = Gaps::from_iter(
+                    all.all().iter().filter(|gap| !is_within(&gap.path, &self.name)).cloned().chain(news),
+                );
                 header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
                 gaps.give(&mut first, header.time_ms);
             }

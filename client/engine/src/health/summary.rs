@@ -56,6 +56,8 @@ impl ProblemKind {
             Self::Recovered => ["Some files have not come back as they last were.", "Look whether you miss any."],
             Self::Altered => ["A file has changed in a way that may be damage.",
                 "Its earlier version is kept too."],
+            Self::Erased => ["Another computer has erased a path from this one's backups.",
+                "The last backup has it again."],
             Self::NodeDown => ["This computer has stopped serving the club.",
                 "Connect its disk, and start it. On a NAS, start both containers."],
             Self::NodeDisk => ["Your machine cannot write to its disk.",

@@ -21,6 +21,7 @@ impl GapKind {
             Self::Altered => ("altered", "file", "whose change may be damage"),
             Self::Exchanged => ("exchanged", "folder", "with another disk in its place"),
             Self::Cloned => ("cloned", "folder", "on a new disk that lacks some of its files"),
+            Self::Erased => ("erased", "path", "that another computer has erased from earlier backups"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -44,7 +45,9 @@ impl Gap {
     #[must_use]
     pub fn text(&self) -> String {
         let instead = match (self.kind, self.stand_ins) {
-            (GapKind::Link | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => String::new(),
+            (GapKind::Link | GapKind::Erased | GapKind::Attributes | GapKind::Unrecovered | GapKind::Unknown, _) => {
+                String::new()
+            }
             (GapKind::Database, _) => "; stored as read, and probably broken".into(),
             (GapKind::Mount, _) => "; not entered".into(),
             (GapKind::Altered, _) => "; stored as it is, and the earlier version is kept too".into(),

@@ -58,6 +58,8 @@ pub enum GapKind {
     Exchanged,
     /// The same, but the disk has most of the old files. It was read, and the files that it lacks are kept.
     Cloned,
+    /// Another computer has erased a path in this folder from the backup.
+    Erased,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
@@ -81,6 +83,7 @@ const KINDS: &[GapKind] = &[
     GapKind::Altered,
     GapKind::Exchanged,
     GapKind::Cloned,
+    GapKind::Erased,
 ];
 
 /// One path with a gap, or several of one kind in a folder.
@@ -158,7 +161,8 @@ impl Gaps {
     #[doc(hidden)]
     #[must_use]
     pub fn remarks(&self) -> Self {
-        let remarks = self.0.iter().filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered));
+        let remarks =
+            self.0.iter().filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered | GapKind::Erased));
         remarks.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
     }
 

@@ -10,6 +10,7 @@ const KINDS = new Map([
   ["disk", "is missing or on an absent disk. Connect the disk"],
   ["exchanged", "is on another disk than before, which is not backed up. Connect the earlier disk, or accept this one"],
   ["cloned", "is on a new disk that lacks some of its files. Put them back, or accept this disk"],
+  ["erased", "lacks a path that another of your computers has erased. Back up again, or leave that path out here too"],
   ["room", "has no room in your share. Give more space, or delete what you do not need"],
   ["unreadable", "cannot be read. Let your user read it"],
   ["link", "is a link to files outside the folders that are kept"],

@@ -141,11 +141,10 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 /// Each kind of remark, with its problem and its advice.
-const REMARKS: &[(GapKind, ProblemKind, &str)] = &[(
-    GapKind::Altered,
-    ProblemKind::Altered,
-    "Open it. If it is damaged, put the earlier version back, which is kept.",
-)];
+const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
+    (GapKind::Altered, ProblemKind::Altered, "Open it. If it is damaged, put the earlier version back, which is kept."),
+    (GapKind::Erased, ProblemKind::Erased, "It is backed up again. Leave it out here too, or undo the erasure."),
+];
 
 pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
     let remarks = &facts.local.remarks;

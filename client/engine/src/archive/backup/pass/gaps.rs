@@ -58,6 +58,10 @@ impl Pass<'_> {
         for server in walk.servers.iter().filter(|server| server.has_run(now_ms)) {
             self.gap(GapKind::Database, &server.path, 0, false);
         }
+        // This backup closes those gaps, perhaps before anybody has looked.
+        for erased in self.earlier_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
+            self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
+        }
         for (_, point) in walk.omitted.iter().filter(|(kind, _)| *kind == PathKind::Mount) {
             self.stats.gaps.add(Gap { accepted: true, ..Gap::new(GapKind::Mount, &names::stored(point), 0, false) });
         }
