@@ -77,3 +77,23 @@ case_a_database_goes_with_its_logs_for_good_and_the_last_folder_stays() {
     potluck run "$nightly"
     same "$(potluck ls --snapshot latest "$here/f" | xargs)" 'a link travel-journal'
 }
+
+case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
+    local nightly=keys/default/nightly.toml
+    vault
+    printf '[backup]\npaths = ["%s"]\n' "$here/f" >"$nightly"
+    head -c 100k /dev/urandom >f/download
+    potluck run "$nightly"
+    mv f/download f/passwords
+    potluck run "$nightly"
+    ends 0 potluck forget --erase f/passwords
+    says 'same contents stay .*/f/download'
+    never_says 'room is free|No other file'
+    ends 0 potluck forget --erase f/download
+    says 'No other file'
+    potluck run "$nightly"
+    ends 3 potluck dump latest "$here/f/passwords"
+    potluck undelete --since "$(date -d yesterday +%F)"
+    potluck run "$nightly"
+    potluck dump latest "$here/f/passwords" | cmp - f/passwords
+}

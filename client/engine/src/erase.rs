@@ -3,6 +3,7 @@
 //! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
 
 pub mod exclusions;
+mod other_places;
 mod rewriting;
 
 use std::collections::BTreeSet;
@@ -11,6 +12,7 @@ use std::io;
 use potluck_proto::id::StripeId;
 use serde::Serialize;
 
+pub use self::other_places::OtherPlaces;
 use self::rewriting::Target;
 use crate::archive::databases::COMPANIONS;
 use crate::nightly::{AgentFile, Journal};
@@ -127,6 +129,11 @@ impl Erasure {
             list.push(gift.label());
         }
         Ok(preview)
+    }
+
+    /// The other paths that have the contents of one of its files. The erasure leaves those alone.
+    pub async fn other_places(&self, session: &Session, state: &State) -> Result<OtherPlaces, TaskError> {
+        Ok(other_places::find(&self.target, session, state).await?)
     }
 
     /// With `now`, it also ends the delay of all that has been deleted, for which the session needs the vault's words.

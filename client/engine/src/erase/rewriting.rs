@@ -34,6 +34,10 @@ impl Target {
         &self.file
     }
 
+    pub(super) fn holds(&self, key: &[u8]) -> bool {
+        key == self.file || key.starts_with(&self.folder)
+    }
+
     /// Its size in a tree; `None` if the tree does not even name it.
     pub(super) async fn bytes_in(&self, reader: &Reader) -> Result<Option<u64>, SessionError> {
         Ok(match reader.lookup(&self.file).await? {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use potluck_engine::erase::{ErasePreview, Erased, Erasure, exclusions};
+use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, exclusions};
 use potluck_engine::nightly::Profile;
 use potluck_engine::recovery::Recovery;
 use potluck_proto::text::same_name;
@@ -30,13 +30,25 @@ pub(crate) struct Erasing<'a> {
     erasure: Erasure,
     host: Option<String>,
     pub(crate) preview: ErasePreview,
+    pub(crate) other_places: OtherPlaces,
 }
 
 impl<'a> Erasing<'a> {
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
         let erasure = Erasure::of(path, host.clone())?;
-        let preview = Box::pin(erasure.preview(session, &session.state().await?)).await?;
-        Ok(Self { session, path: path.into(), erasure, host, preview })
+        let state = session.state().await?;
+        let preview = Box::pin(erasure.preview(session, &state)).await?;
+        let other_places = match preview.is_empty() {
+            true => OtherPlaces::default(),
+            false => Box::pin(erasure.other_places(session, &state)).await?,
+        };
+        Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
+    }
+
+    fn name_other_places(&self) -> Vec<String> {
+        let OtherPlaces { paths, is_complete } = &self.other_places;
+        let named = paths.iter().map(|path| format!("The same contents stay in the backups as {}.", human::name(path)));
+        named.chain((!is_complete && !paths.is_empty()).then(|| "There are more such places.".into())).collect()
     }
 
     pub(crate) fn sentences(&self) -> anyhow::Result<Vec<String>> {
@@ -56,6 +68,7 @@ impl<'a> Erasing<'a> {
         all.extend(self.preview.gifts.iter().map(|gift| format!("That ends {gift}, but not what was received.")));
         all.extend(self.preview.other_gifts.iter().map(|gift| format!("That may end {gift} too.")));
         all.push(format!("That frees about {}, unless other files have the same contents.", human::size(*bytes)));
+        all.extend(self.name_other_places());
         all.push(match self.edited_profile()? {
             Some(_) => "The files on your disks stay, but this computer will no longer back them up.".into(),
             None => "The files on your disks stay.".into(),
@@ -88,6 +101,9 @@ impl<'a> Erasing<'a> {
         }
         let whose = self.host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
         let mut said = vec![format!("No backup{whose} has {} any more.", human::name(&self.path))];
+        said.extend(self.name_other_places());
+        let is_unique = self.host.is_none() && self.other_places.is_complete && self.other_places.paths.is_empty();
+        said.extend(is_unique.then(|| "No other file in your backups has just the same contents.".into()));
         said.extend(is_left_out.then(|| "This computer's nightly backup leaves it out from now on.".into()));
         if !is_left_out || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
             said.push("Leave it out wherever else it is backed up, or it comes back.".into());
@@ -95,7 +111,8 @@ impl<'a> Erasing<'a> {
         said.push(match erased.kept_until_ms {
             Some(ms) => format!("It can be brought back until {}, and its room returns then.", human::date(ms)),
             None if erased.blocks_left > 0 => "A part of its room is free.".into(),
-            None => "Its room is free, unless another file or backup has the same contents.".into(),
+            None if is_unique => "Its room is free, apart from pieces that it has shared with other files.".into(),
+            None => "Only the room that no other file or backup needs is free.".into(),
         });
         said.push(TRASH.into());
         said.extend((!Copies::of(vault).all.is_empty()).then(|| COPIES.into()));
@@ -161,6 +178,7 @@ pub(super) async fn erase(
         screen.remark(erasing.sentences()?.join("\n"))?;
     }
     let mut object = json!(erasing.preview);
+    object["other_places"] = erasing.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
     let mut code = ExitCode::Success;
     if !dry_run {
         if now && !session.guard().delay.is_zero() {
@@ -170,6 +188,9 @@ pub(super) async fn erase(
         screen.remark(sentences.join("\n"))?;
         code = ExitCode::of_left_out(erased.blocks_left);
         object["erased"] = json!(erased);
+    }
+    if !erasing.other_places.paths.is_empty() {
+        screen.warn("to erase the same contents at another place too, run 'potluck forget --erase' with that path");
     }
     if screen.json {
         screen.object(&object)?;

@@ -43,7 +43,16 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         "" if days > 0 => Ok(false),
         words => page.take_words(words).and_then(|()| page.context.unlock(&session)).map(|()| true),
     })?;
-    let (_, sentences) = erasing.run(page.context, now).await?;
+    let (_, mut sentences) = erasing.run(page.context, now).await?;
+    let mut places = Vec::from_iter(erasing.other_places.paths);
+    while !places.is_empty() {
+        let form = Form::new("Other files have the same contents", "Next").option("Keep them", "");
+        let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
+        let Some(at) = page.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
+        let other = Erasing::plan(&session, &places.remove(at), None).await?;
+        page.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
+        sentences = other.run(page.context, now).await?.1;
+    }
     session.close().await;
     page.show(Form::last("It is removed").say_all(sentences))
 }

@@ -1,0 +1,70 @@
+//! Looks for the contents of a path under other names, in all backups and the present files. It reads no file.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bytes::Bytes;
+
+use super::rewriting::Target;
+use crate::computers::facts::series_of;
+use crate::session::{Session, SessionError, State};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::snapshot::Snapshot;
+
+/// Most contents that are looked for, in some 70 MB of memory, and most places that are named.
+const CONTENTS: usize = 1_000_000;
+const NAMED: usize = 20;
+
+/// Where the contents of an erased path stay.
+#[derive(Debug, Default)]
+pub struct OtherPlaces {
+    /// In the form of a snapshot's paths.
+    pub paths: BTreeSet<Vec<u8>>,
+    /// There are no further ones.
+    pub is_complete: bool,
+}
+
+/// Visits each version of each file that is not empty. It skips what a tree shares with the one before.
+async fn each_file(
+    session: &Session,
+    trees: &[State],
+    mut visit: impl FnMut(&Bytes, &Entry),
+) -> Result<(), SessionError> {
+    for pair in trees.windows(2) {
+        let before = session.reader(&pair[0]);
+        let mut differences = before.differences(&session.reader(&pair[1]));
+        while let Some(difference) = differences.next().await? {
+            if let Some(file) = difference.right.filter(|entry| entry.kind == Kind::File && entry.size > 0) {
+                visit(&difference.key, &file);
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn find(target: &Target, session: &Session, state: &State) -> Result<OtherPlaces, SessionError> {
+    let state = state.with_catalog();
+    let mut all = session.snapshots(&state).await?;
+    all.sort_by_cached_key(series_of);
+    let mut trees = vec![state.at(&Snapshot::default()), state.clone()];
+    trees.extend(all.iter().map(|listed| state.at(&listed.snapshot)));
+
+    let mut contents = HashSet::new();
+    each_file(session, &trees, |key, file| {
+        if target.holds(key) && contents.len() < CONTENTS {
+            contents.insert(session.content_id(file));
+        }
+    })
+    .await?;
+    let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS };
+    each_file(session, &trees, |key, file| {
+        if !target.holds(key) && contents.contains(&session.content_id(file)) {
+            found.paths.insert([b"/", &key[..]].concat());
+        }
+        if found.paths.len() > NAMED {
+            found.paths.pop_last();
+            found.is_complete = false;
+        }
+    })
+    .await?;
+    Ok(found)
+}
