@@ -94,3 +94,26 @@ case_another_disk_counts_as_absent_until_it_is_confirmed() {
     ends 3 night
     same "$(stored moved/5.jpg)" added
 }
+
+case_a_built_in_name_counts_only_where_it_belongs_and_a_tagged_project_is_told() {
+    local own=(Music/lost+found Notes/'#recycle' 'Papers/Code Cache' Geocaching/Library/Caches) folder
+    vault
+    for folder in "${own[@]}" thesis .cache; do install -D f/a "f/$folder/text"; done
+    keeps f
+    night
+    mkdir f/build
+    tee f/{thesis,build}/CACHEDIR.TAG <<<'Signature: 8a477f597d28d172789f06886806bc55'
+    night
+    night
+    for folder in "${own[@]}"; do stored "f/$folder/text"; done
+    has_problem cache
+    ends 0 potluck gaps
+    says 'f/thesis: 1 folder that a program'
+    never_says 'f/build: '
+    says 'caches: .*f/build'
+    says 'caches: .*f/.cache'
+    potluck gaps --keep f/thesis
+    night
+    stored f/thesis/text
+    ends 1 has_problem cache
+}

@@ -61,6 +61,35 @@ const TABLE: [(PathKind, &[&str]); 6] = [
     ]),
 ];
 
+/// Where a name of the table counts, if a person might also give it to a folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Anchor {
+    TopOfDisk,
+    TopOfShare,
+    /// Beside `Preferences` or `Application Support`, as in a Mac's home.
+    MacLibrary,
+    /// Below a folder in which programs keep their files.
+    AmongPrograms,
+}
+
+impl Anchor {
+    pub(crate) fn of(name: &[u8]) -> Option<Self> {
+        match name {
+            b"lost+found" => Some(Self::TopOfDisk),
+            b"#recycle" | b"@Recycle" | b"#snapshot" => Some(Self::TopOfShare),
+            b"Caches" => Some(Self::MacLibrary),
+            b"Code Cache" => Some(Self::AmongPrograms),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a path is or lies in a hidden folder, or in another in which programs keep their files.
+pub(crate) fn is_among_programs(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/')
+        .any(|name| name.starts_with(b".") || matches!(name, b"AppData" | b"Library" | b"snap"))
+}
+
 /// A folder of this name has snapshots if it is a subvolume or a mount. Test programs use the name too.
 pub(crate) const SNAPPER: &str = ".snapshots";
 

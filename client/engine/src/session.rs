@@ -58,6 +58,7 @@ pub(crate) use self::local::erasures::Erasures;
 pub use self::local::home::{Home, HomeError, VaultFolder};
 #[doc(hidden)]
 pub use self::local::lineage::{Lineage, Retired, Twin};
+pub(crate) use self::local::omissions::Omissions;
 pub use self::local::previews::Preview;
 pub(crate) use self::local::recovery::{RecoveryStanding, UnaskedLoss};
 pub(crate) use self::local::state_file::StateFile;

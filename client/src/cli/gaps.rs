@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use potluck_engine::health::LocalFacts;
 use potluck_engine::nightly::unattended;
 use serde_json::json;
 
@@ -33,7 +34,7 @@ pub(super) struct Gaps {
     /// Accept the gaps at or below this path for good. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
-    /// Add this mount, the target of this link, or those of the links in this folder, to the nightly backup
+    /// Add this left-out folder, the target of this link, or those of the links in this folder, to the nightly backup
     #[arg(long, value_name = "PATH")]
     keep: Vec<PathBuf>,
     /// A program rotates its own backups in this folder of the vault: no daily snapshots of it, and no alarm
@@ -108,6 +109,9 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
     tell(screen, &computer, &choices)?;
     if !screen.json {
         tell_choices(screen, &choices)?;
+        for (path, kind) in LocalFacts::of(&vault).omitted_folders {
+            screen.remark(format!("Left out with the {kind}: {}", human::name(path.as_bytes())))?;
+        }
     }
     Ok(ExitCode::of_left_out(if args.accept.is_empty() { computer.gaps.open().count() as u64 } else { 0 }))
 }
@@ -168,6 +172,7 @@ fn remedy(kind: GapKind) -> &'static str {
              'potluck gaps --accept PATH' lets the earlier version be thinned out"
         }
         GapKind::Erased => "back up again, or leave that path out here too. 'potluck undelete' undoes the erasure",
+        GapKind::Cache => "'potluck gaps --keep PATH' backs it up, and '--accept PATH' ends this note",
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use potluck_engine::health::LocalFacts;
 use potluck_engine::nightly::{Profile, speed_limit, unattended};
 use serde::{Deserialize, Serialize};
 
@@ -36,13 +37,14 @@ fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
-/// Adds the mount at a path, or the targets of the links at or below it, to the nightly backup. Returns those folders.
+/// Adds a left-out folder, or the targets of the links at or below a path, to the nightly backup. Returns them.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = on_disk(path).unwrap_or_else(|| path.into());
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
-    let targets = match source.omitted_mounts().contains(&path.as_path()) {
+    let is_omitted = LocalFacts::of(vault).omitted_folders.contains_key(&*as_stored(&path).to_string_lossy());
+    let targets = match is_omitted || source.omitted_mounts().contains(&path.as_path()) {
         true => BTreeSet::from([path.clone()]),
         false => source.links_out(&path, usize::MAX).into_iter().map(|(_, target)| target).collect(),
     };

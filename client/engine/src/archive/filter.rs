@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use super::local::{begins, is_mount_point};
 use super::patterns::Patterns;
 use crate::disks::{DiskKind, MountedDisks};
-use crate::known_paths::{PathKind, SNAPPER};
+use crate::known_paths::{Anchor, PathKind, SNAPPER, is_among_programs};
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, NameBytes, mount_table};
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
-const CACHE_FILE: &str = "CACHEDIR.TAG";
+pub(super) const CACHE_FILE: &str = "CACHEDIR.TAG";
 
 /// The name and first bytes of the file that marks a node's store: node/FORMAT.md, "Segments".
 const STORE_FILE: &str = "store";
@@ -45,6 +45,8 @@ pub struct Excludes {
 pub(super) struct Filter {
     pub(super) patterns: Patterns,
     pub(super) excludes: Excludes,
+    /// The outermost named paths.
+    pub(super) roots: HashSet<PathBuf>,
     /// The named paths that lie inside other named paths.
     pub(super) nested: HashSet<PathBuf>,
     pub(super) images: Vec<Image>,
@@ -74,9 +76,23 @@ impl Filter {
         } else if is_folder && path.ends_with(SNAPPER) && is_mount_point(path) {
             PathKind::Snapshots
         } else {
-            PathKind::of(key)?
+            PathKind::of(key).filter(|_| self.belongs(path, key))?
         };
         self.kinds.contains(&kind).then_some(kind)
+    }
+
+    /// Whether a known name stands where its system or program puts it.
+    fn belongs(&self, path: &Path, key: &[u8]) -> bool {
+        let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { return true };
+        let is_top = |folder: &Path| self.disks.kind_at(folder).is_some() || is_mount_point(folder);
+        match Anchor::of(name.as_bytes()) {
+            None => true,
+            Some(Anchor::TopOfDisk) => is_top(above) || self.images.iter().any(|image| image.folder == above),
+            // A share may be a plain folder at the top of its volume.
+            Some(Anchor::TopOfShare) => self.roots.contains(above) || above.ancestors().take(2).any(is_top),
+            Some(Anchor::MacLibrary) => ["Preferences", "Application Support"].iter().any(|it| above.join(it).is_dir()),
+            Some(Anchor::AmongPrograms) => is_among_programs(key),
+        }
     }
 
     /// The place of a path in an image, and the file system that it stands for.
@@ -93,7 +109,9 @@ impl Filter {
         let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);
         let mark = self.excludes.if_present.iter().find(|name| there(name));
         let cache = OsStr::new(CACHE_FILE);
-        let is_cache = || self.excludes.caches && there(cache) && begins(&folder.join(cache), CACHE_MARK);
+        let is_named = || self.roots.contains(folder) || self.nested.contains(folder);
+        let is_cache =
+            || self.excludes.caches && there(cache) && !is_named() && begins(&folder.join(cache), CACHE_MARK);
         mark.cloned().or_else(|| is_cache().then(|| cache.into()))
     }
 }

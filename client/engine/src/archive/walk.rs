@@ -5,7 +5,7 @@ use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use super::databases::{ServerFolder, path_of};
-use super::filter::{Filter, has_store, is_of_store, mounted_snapshots};
+use super::filter::{CACHE_FILE, Filter, has_store, is_of_store, mounted_snapshots};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
@@ -111,6 +111,8 @@ pub struct Walk<'a> {
     pub(super) unmatched: Vec<&'a OsString>,
     /// The folders that were left out for their kind.
     pub(super) omitted: Vec<(PathKind, PathBuf)>,
+    /// The folders whose contents were left out for their `CACHEDIR.TAG`.
+    pub(super) tagged: Vec<PathBuf>,
     /// The folders of database servers, unless they are read from a snapshot.
     pub(super) servers: Vec<ServerFolder>,
 }
@@ -163,6 +165,7 @@ impl<'a> Walk<'a> {
             snapshots: Vec::new(),
             unmatched: Vec::new(),
             omitted: Vec::new(),
+            tagged: Vec::new(),
             servers: Vec::new(),
         }
     }
@@ -286,6 +289,8 @@ impl<'a> Walk<'a> {
                 }
                 if let Some(mark) = filter.mark(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);
+                    self.tagged
+                        .extend((mark == CACHE_FILE && self.tagged.len() < OMITTED_LIMIT).then(|| folder.path.clone()));
                 }
             }
             Rules::Copy(exclude) => {

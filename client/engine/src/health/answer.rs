@@ -107,6 +107,7 @@ impl Serialize for Status {
             "problems": self.problems(),
             "concerns": self.concerns(),
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
+            "omitted_folders": self.local.omitted_folders,
             "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
             "club": self.club,
             "own_node_absence": self.own_absence,

@@ -120,6 +120,7 @@ table! {
     Recovered   "recovered"   None     0     30        High     false  Recovered None;
     Altered     "altered"     None     0     365       High     false  Rotten    None;
     Erased      "erased"      None     0     365       High     false  LeftOut   None;
+    Cache       "cache"       None     0     365       High     false  LeftOut   None;
     NodeDown    "node-down"   None     6     7         High     false  Careful   None;
     NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
     Room        "room"        None     0     7         High     false  Room      None;

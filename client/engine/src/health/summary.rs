@@ -58,6 +58,8 @@ impl ProblemKind {
                 "Its earlier version is kept too."],
             Self::Erased => ["Another computer has erased a path from this one's backups.",
                 "The last backup has it again."],
+            Self::Cache => ["A folder that may be your own is left out as a cache.",
+                "To back it up, delete the file CACHEDIR.TAG in it."],
             Self::NodeDown => ["This computer has stopped serving the club.",
                 "Connect its disk, and start it. On a NAS, start both containers."],
             Self::NodeDisk => ["Your machine cannot write to its disk.",

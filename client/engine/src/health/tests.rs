@@ -120,6 +120,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Recovered => local.recovery = read(json!({ "ended_ms": NOW, "late_conflicts": 1 })),
         Kind::Altered => local.remarks = gap("altered"),
         Kind::Erased => local.remarks = gap("erased"),
+        Kind::Cache => local.remarks = gap("cache"),
         Kind::NodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
         Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label: "attic".into(), is_own: true }),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),

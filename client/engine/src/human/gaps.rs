@@ -22,6 +22,7 @@ impl GapKind {
             Self::Exchanged => ("exchanged", "folder", "with another disk in its place"),
             Self::Cloned => ("cloned", "folder", "on a new disk that lacks some of its files"),
             Self::Erased => ("erased", "path", "that another computer has erased from earlier backups"),
+            Self::Cache => ("cache", "folder", "that a program has marked as a cache"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -49,7 +50,7 @@ impl Gap {
                 String::new()
             }
             (GapKind::Database, _) => "; stored as read, and probably broken".into(),
-            (GapKind::Mount, _) => "; not entered".into(),
+            (GapKind::Mount | GapKind::Cache, _) => "; not entered".into(),
             (GapKind::Altered, _) => "; stored as it is, and the earlier version is kept too".into(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),

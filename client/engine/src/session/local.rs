@@ -8,6 +8,7 @@ mod disks;
 pub(super) mod erasures;
 pub mod home;
 pub(super) mod lineage;
+pub(super) mod omissions;
 mod paper;
 pub(super) mod previews;
 pub(super) mod recovery;

@@ -60,6 +60,8 @@ pub enum GapKind {
     Cloned,
     /// Another computer has erased a path in this folder from the backup.
     Erased,
+    /// A `CACHEDIR.TAG` leaves out a folder that was backed up before, or that has documents or photos.
+    Cache,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
@@ -84,6 +86,7 @@ const KINDS: &[GapKind] = &[
     GapKind::Exchanged,
     GapKind::Cloned,
     GapKind::Erased,
+    GapKind::Cache,
 ];
 
 /// One path with a gap, or several of one kind in a folder.
@@ -161,8 +164,10 @@ impl Gaps {
     #[doc(hidden)]
     #[must_use]
     pub fn remarks(&self) -> Self {
-        let remarks =
-            self.0.iter().filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered | GapKind::Erased));
+        let remarks = self
+            .0
+            .iter()
+            .filter(|gap| gap.accepted && matches!(gap.kind, GapKind::Altered | GapKind::Erased | GapKind::Cache));
         remarks.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
     }
 

@@ -48,11 +48,23 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
   return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, about)), ...remedy, accept);
 }
 
+/**
+ * @param {string} path
+ * @param {string} kind
+ */
+function omittedLine(path, kind) {
+  const keep = button("Back it up too", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
+  return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, `Left out with the ${kind}.`)), keep);
+}
+
 /** @param {Status} status */
-export function showGaps({ gaps, concerns, computer }) {
+export function showGaps({ gaps, concerns, computer, omitted_folders: folders }) {
   const open = (gaps ?? []).filter((gap) => !gap.accepted);
   part("gaps-part").hidden = open.length === 0;
   fill("gaps", ...open.map(gapLine));
+  const omitted = Object.entries(folders ?? {});
+  part("omitted-part").hidden = omitted.length === 0;
+  fill("omitted", ...omitted.map(([path, kind]) => omittedLine(path, kind)));
   part("restores-only").hidden = !computer || part("back-up").hidden === false || !concerns.some(({ kind }) => kind === "unsaved");
   part("restores-only").onclick = () => attempt("home-said", async () => (await call("choose", { restores_only: true }), askAgain()));
 }

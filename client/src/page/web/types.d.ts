@@ -126,6 +126,7 @@ export interface Problem {
 export interface Status {
   answer: Status["safety"];
   gaps: Gap[] | null;
+  omitted_folders?: Record<string, string>;
   computer: { backed_up_ms: number | null; restores_only: boolean } | null;
   club: Member[];
   safety: { answer: string; text: string; advice: string | null };

@@ -4,6 +4,7 @@ mod disks;
 mod gaps;
 mod half_sent;
 mod in_use;
+mod omissions;
 mod room;
 mod versions;
 
@@ -348,6 +349,7 @@ impl<'a> Pass<'a> {
             self.gone(parent.until(None).await?.1);
             self.report_disks(&mut parent);
             self.report_walk(&walk);
+            Box::pin(self.note_omissions(&walk, reader)).await?;
         }
         self.drain(writer, work, 0).await?;
         self.add_gaps_of(&walk);

@@ -48,7 +48,8 @@ impl<'a> Source<'a> {
         let Named { roots, nested, missing } = roots(paths, &disks)?;
         let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
         let paths = summary(all.map(PathBuf::as_path).collect());
-        Ok(Self { roots, missing, paths, filter: Filter { nested, disks, ..Filter::default() }, ..Self::default() })
+        let filter = Filter { roots: roots.iter().cloned().collect(), nested, disks, ..Filter::default() };
+        Ok(Self { roots, missing, paths, filter, ..Self::default() })
     }
 
     /// A stream, stored as the file `name`. Fails if that is not a valid path.

@@ -8,7 +8,7 @@ use potluck_proto::id::DeviceId;
 use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
-use crate::session::{Choices, Copies, Erasures, Lineage, RecoveryStanding, VaultFolder};
+use crate::session::{Choices, Copies, Erasures, Lineage, Omissions, RecoveryStanding, VaultFolder};
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
@@ -41,6 +41,8 @@ pub struct LocalFacts {
     pub(crate) copies: Copies,
     /// The mounts that the last run has not entered, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
+    /// The folders that the nightly backup leaves out for their kind, each with that kind's name.
+    pub omitted_folders: BTreeMap<String, String>,
     /// The remarks of the last run.
     pub(crate) remarks: Gaps,
     /// This program's version, and what each member says that it runs.
@@ -81,6 +83,7 @@ impl LocalFacts {
             dismissals: Dismissals::of(vault),
             copies: Copies::of(vault),
             omitted_mounts,
+            omitted_folders: vault.read_state::<Omissions>().unwrap_or_default().0,
             version: env!("CARGO_PKG_VERSION").into(),
             members_versions: table.iter().flat_map(|it| it.members().map(|record| record.software.clone())).collect(),
             ..Self::default()

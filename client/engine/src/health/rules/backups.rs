@@ -144,6 +144,7 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
 const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Altered, ProblemKind::Altered, "Open it. If it is damaged, put the earlier version back, which is kept."),
     (GapKind::Erased, ProblemKind::Erased, "It is backed up again. Leave it out here too, or undo the erasure."),
+    (GapKind::Cache, ProblemKind::Cache, "It is left out. To back it up, run 'potluck gaps --keep PATH'."),
 ];
 
 pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
