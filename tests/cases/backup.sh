@@ -113,7 +113,7 @@ case_an_excluded_path_is_no_pattern_and_may_be_missing() {
     touch f/{'*',b,'c\d',e,'[e]'}
     ends 0 potluck backup f --exclude-path 'f/*' --exclude-path '~/f/c\d' --exclude-path 'f/[e]' --exclude-path 'f/b ' \
         --exclude-path f/gone --exclude-path ./f/a --exclude '!a'
-    never_says warning
+    says '2 patterns fit nothing'
     same "$(stored f)" 'b|e'
 }
 

@@ -117,3 +117,10 @@ case_a_built_in_name_counts_only_where_it_belongs_and_a_tagged_project_is_told()
     stored f/thesis/text
     ends 1 has_problem cache
 }
+
+case_an_excluded_path_that_fits_nothing_gets_a_warning() {
+    vault
+    ends 0 potluck backup f --exclude-path f/Privat --exclude-path f/.cache
+    says 'warning: .*Privat'
+    never_says '[.]cache'
+}

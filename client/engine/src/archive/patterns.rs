@@ -15,6 +15,7 @@ use potluck_proto::text;
 
 use self::readings::{Reading, literal, readings};
 use super::paths;
+use crate::known_paths::is_among_programs;
 use crate::os::NameBytes;
 use crate::vault::path::{self, PATH_LIMIT};
 
@@ -34,7 +35,7 @@ pub struct Pattern {
     pub text: String,
     /// The file and line number that it comes from, if any.
     pub line: Option<(String, usize)>,
-    /// It stands for one path, which need not exist: it has one reading, and is no mistake if it matches nothing.
+    /// It stands for one path, which need not exist, and has one reading.
     pub is_path: bool,
 }
 
@@ -167,7 +168,10 @@ impl Patterns {
 
     /// The patterns that have matched nothing so far, or perhaps not what was meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
-        let mut idle: Vec<Option<&Pattern>> = self.patterns.iter().map(|one| (!one.is_path).then_some(one)).collect();
+        // A set-up excludes the folders of programs, and Windows's registry, whether or not they exist.
+        let is_usual = |path: &str| is_among_programs(path.as_bytes()) || path.contains("/ntuser.dat.");
+        let should_match = |one: &Pattern| !one.is_path || !is_usual(&one.text);
+        let mut idle = Vec::from_iter(self.patterns.iter().map(|one| should_match(one).then_some(one)));
         let mut brackets_as_class = Vec::new();
         for rule in self.rules.iter().filter(|rule| rule.counts && rule.has_matched.load(Ordering::Relaxed)) {
             idle[rule.pattern] = None;

@@ -266,6 +266,7 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let source = args.source(context, &stdin)?;
     let source = args.excludes.apply(source)?;
     let session = context.open().await?;
+    let is_nightly = args.setup.is_some();
     let backup = archive::Backup::new(&session, &source, options).describing(args.setup);
     let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
     let begun = Instant::now();
@@ -284,6 +285,11 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     };
     let reporter = |event: Event<'_>| match event {
         Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
+        Event::Patterns(mut warnings) if is_nightly => {
+            // An excluded file is often meant to go, as the recovery sheet is. A folder may only have a new name.
+            warnings.unmatched.retain(|it| !it.is_path || Path::new(&it.text).extension().is_none());
+            console.report(Event::Patterns(warnings));
+        }
         event => console.report(event),
     };
     let done = backup.run(&started, context.writer(&session).await?, &reporter).await?;
