@@ -41,13 +41,17 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     house cat
     house kate
     has cat Docs/thesis draft
+    for name in Unsorted/photo deleted edited {1..6}; do has cat "Docs/$name" "$name"; done
     joins cat --folder Docs
+    mv home/cat/Docs/{Unsorted,Holiday}
+    rm home/cat/Docs/{deleted,edited}
     has cat Docs/thesis final
     ends 0 at kate potluck recover --yes --replace --sheet "$here/cat.txt"
     says 'last changes follow'
     ends 4 at kate potluck vault sheet
     at kate potluck agent stop
     tells kate 'has not made its last backup'
+    echo more >>home/kate/Docs/edited
     # A backup with a gap is not the last.
     chmod 0 home/cat/Docs/thesis
     ends 3 backs_up cat
@@ -56,6 +60,8 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     backs_up cat
     backs_up kate
     same "$(<home/kate/Docs/thesis)" final
+    same "$(cd home/kate/Docs && echo [!0-9]*)" 'Holiday edited thesis'
+    same "$(find home/kate/From* -type f -printf %f)" deleted
     ends 4 at cat potluck snapshots
     tells cat '"kate-pc" has replaced'
     at cat potluck join --yes --new-key --words "$here/cat.txt"

@@ -11,6 +11,7 @@ mod computers;
 mod disks;
 mod handover;
 mod ledger;
+mod leftovers;
 mod likeness;
 mod occupant;
 mod places;
@@ -93,6 +94,8 @@ struct RecoveryProgress {
     /// The recovery has ended once. From then on, a file that was back stays deleted if the member deletes it.
     is_handed_over: bool,
     waits_only_for_disk: bool,
+    /// A later backup has taken the place of one whose files have come, and may have deleted some of those.
+    has_leftovers: bool,
     /// The files that were put aside when it first caught up after its end.
     aside_before: Option<u64>,
 }
@@ -208,6 +211,7 @@ impl Recovery {
             // This plan leads back to versions that the ledger may know, although others have replaced them since.
             self.progress.ledger_id = None;
         }
+        self.progress.has_leftovers = !plan.is_final();
         self.plan.give_way_to(plan);
         self.ended_ms = None;
         self.waited.clear();

@@ -13,9 +13,11 @@ use super::Recovery;
 use super::comparison::{Comparison, Difference, WAVES};
 use super::disks::POLL_INTERVAL;
 use super::ledger::Ledger;
+use super::leftovers::{DELETED, LeftoverTally, Leftovers};
 use super::source::{Backups, PartSource};
 use super::tally::{PartResult, Tally, gap_at};
 use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, Wave};
+use crate::human;
 use crate::session::{Choices, Home, Session, VaultFolder, is_loss};
 use crate::vault::entry::Kind;
 
@@ -112,7 +114,41 @@ impl Attempt<'_> {
         if self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles) {
             obstacles = self.outlast_absent_disk(&mut parts, Occasion::End).await?;
         }
+        // An older file may be all that there is while a newer one is missing.
+        let is_whole = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
+        if is_whole && self.recovery.progress.has_leftovers {
+            Box::pin(self.clear_leftovers(&backups, &parts)).await?;
+        }
         self.conclude(obstacles)
+    }
+
+    async fn clear_leftovers(&mut self, backups: &Backups<'_>, parts: &[OpenPart<'_>]) -> Result<(), FileError> {
+        let session = self.session;
+        let plan = &mut self.recovery.plan;
+        let readers = &Vec::from_iter(parts.iter().map(|part| &part.source.reader));
+        let mut tally = LeftoverTally::default();
+        let mut is_judged = true;
+        for OpenPart { number, source, .. } in parts {
+            let part = &plan.parts[*number];
+            for earlier in plan.superseded.iter().filter(|it| it.path == part.path && it.snapshot != part.snapshot) {
+                let cleared = async {
+                    let found = backups.of(earlier).zip(backups.gaps_since(earlier, part).await?);
+                    let Some(((older, _), gaps)) = &found else { return Ok(false) };
+                    Leftovers { session, source, readers, older, gaps }.clear(&mut tally).await.map(|()| true)
+                };
+                is_judged &= cleared.await.or_else(|why| if is_loss(&why) { Ok(false) } else { Err(why) })?;
+            }
+        }
+        if tally.put_aside > 0 {
+            let folder = human::path(&plan.places.aside.join(DELETED));
+            plan.notes
+                .push(format!("Deleted there since, and now in {folder}: {}.", human::count(tally.put_aside, "file")));
+        }
+        if tally.stuck > 0 || !is_judged {
+            plan.notes.push("Some files that were deleted or moved there since may still be here.".into());
+        }
+        self.recovery.progress.has_leftovers = false;
+        Ok(())
     }
 
     /// Notes why a part cannot be read. Returns whether any of its files is missing.

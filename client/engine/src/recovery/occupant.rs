@@ -1,4 +1,4 @@
-//! Finds out what has a file's place on this computer. Nothing else in a recovery deletes files.
+//! Finds out what has a file's place on this computer. Only this and `leftovers` delete files.
 //!
 //! It deletes what a power cut has left of a file, so that the right one can come. An untouched version from a
 //! superseded backup stays until a wave replaces it. Only a database with logs is deleted first, as its files cannot be

@@ -10,12 +10,12 @@ use super::disks::resolved;
 use super::places::Places;
 use super::plan::{Part, Plan};
 use crate::archive::OutdatedFiles;
-use crate::computers::facts::lineage_of;
+use crate::computers::facts::{lineage_of, setup_in};
 use crate::os::names;
 use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::Gaps;
 use crate::vault::path;
-use crate::vault::snapshot::Snapshot;
 
 /// The snapshots that can be read now.
 pub(super) struct Backups<'a> {
@@ -46,15 +46,40 @@ impl<'a> Backups<'a> {
     }
 
     /// The part's very snapshot, or else another version of that backup.
-    fn snapshot_of(&self, part: &Part) -> Option<&Snapshot> {
+    fn snapshot_of(&self, part: &Part) -> Option<&ListedSnapshot> {
         let exact = self.all.iter().find(|kept| kept.id == part.snapshot);
-        Some(&exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))?.snapshot)
+        exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))
     }
 
     /// A reader of the part's snapshot, and that snapshot's time.
     pub(super) fn of(&self, part: &Part) -> Option<(Reader, u64)> {
-        let snapshot = self.snapshot_of(part)?;
+        let snapshot = &self.snapshot_of(part)?.snapshot;
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
+    }
+
+    /// The gaps of the `newer` part's backup, if all else that only the `older` one has was deleted. That holds for a
+    /// complete nightly backup with the same exclusions.
+    pub(super) async fn gaps_since(&self, older: &Part, newer: &Part) -> Result<Option<Gaps>, SessionError> {
+        let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
+        let exclusions = self.exclusions_of(newer).await?;
+        let follows = newer.snapshot.complete && newer.snapshot.time_ms > older.snapshot.time_ms;
+        if !follows || exclusions.is_none() || exclusions != self.exclusions_of(older).await? {
+            return Ok(None);
+        }
+        let recorded = self.session.recorded_gaps(&self.state, &newer.snapshot).await?;
+        Ok(Some(recorded.unwrap_or_else(|| Gaps::unnamed(newer.snapshot.left_out))))
+    }
+
+    /// The keys of a backup's profile that leave something out, above the sections and in `[backup]`.
+    async fn exclusions_of(&self, listed: &ListedSnapshot) -> Result<Option<Vec<(String, toml::Value)>>, SessionError> {
+        let text = setup_in(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
+        let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
+        let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
+        let excludes = |key: &str| ["exclude", "one"].iter().any(|start| key.to_lowercase().starts_with(start));
+        let all = Vec::from_iter(profile.into_iter().chain(backup).filter(|(key, _)| excludes(key)));
+        // `exclude-file`, `exclude-if-present` and `exclude-larger-than` can leave more out without changing.
+        let is_moving = |key: &str| ["file", "present", "than"].iter().any(|end| key.to_lowercase().ends_with(end));
+        Ok(Some(all).filter(|all| !all.iter().any(|(key, _)| is_moving(key))))
     }
 
     fn readers<'p>(&self, parts: impl Iterator<Item = &'p Part>) -> Vec<Reader> {
