@@ -120,6 +120,18 @@ impl MountedDisks {
         (!other.starts_with(point)).then(|| point.into())
     }
 
+    /// Whether a `place` would be lost with one of these folders, or with a disk that is mounted in one. The partitions
+    /// and subvolumes of one drive are lost together. It follows no link, and so touches no disk.
+    #[must_use]
+    pub fn shares_drive(&self, place: &Path, folders: &[PathBuf]) -> bool {
+        let around = |path: &Path| path.ancestors().find_map(|above| self.volumes.get(above)).map(|(_, volume)| volume);
+        let Some(own) = around(place) else { return false };
+        let drives = volumes::drives(own);
+        let inside = self.mount_points().filter(|point| folders.iter().any(|folder| point.starts_with(folder)));
+        let mut others = folders.iter().chain(inside).filter_map(|path| around(path));
+        others.any(|other| other.path == own.path || volumes::drives(other).iter().any(|it| drives.contains(it)))
+    }
+
     /// Where the disks are mounted on which a person could keep something, apart from the system's own.
     #[must_use]
     pub fn for_storage(&self) -> Vec<PathBuf> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::disks::{MountedDisks, ask_within};
+use potluck_engine::nightly::Profile;
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
 use serde::Serialize;
@@ -19,6 +20,9 @@ use crate::session::{Copies, KeptCopy, VaultFolder};
 /// Enough for a disk to spin up.
 const LOOK_DEADLINE: Duration = Duration::from_secs(20);
 
+/// A folder whose links take longer to follow counts as it is written.
+const RESOLVE_DEADLINE: Duration = Duration::from_secs(2);
+
 /// A disk that a person can pick. Sizes are bytes.
 #[derive(Serialize)]
 pub(crate) struct OfferedDisk {
@@ -26,15 +30,31 @@ pub(crate) struct OfferedDisk {
     pub(crate) name: String,
     pub(crate) free: u64,
     pub(crate) total: u64,
+    /// It would be lost together with the files that are backed up.
+    has_originals: bool,
 }
 
-pub(crate) fn disks() -> Vec<OfferedDisk> {
+/// The places of what a copy should outlive: this computer's keys, and the folders of its nightly backup.
+fn originals(vault: &VaultFolder) -> Vec<PathBuf> {
+    let folders = Profile::nightly(vault).and_then(|profile| profile.paths("paths")).unwrap_or_default();
+    let resolved = |path: PathBuf| ask_within(&path, RESOLVE_DEADLINE, real_path).and_then(Result::ok).unwrap_or(path);
+    folders.into_iter().chain([vault.path().into()]).map(resolved).collect()
+}
+
+pub(crate) fn is_beside_originals(vault: &VaultFolder, path: &Path) -> bool {
+    MountedDisks::now().shares_drive(path, &originals(vault))
+}
+
+pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
+    let mounted = MountedDisks::now();
+    let originals = vault.map(originals).unwrap_or_default();
     let offered = |point: PathBuf| {
         let space = potluck_proto::os::disk_space(&point).ok()?;
         let name = human::path(point.file_name().map_or(&point, Path::new));
-        Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total })
+        let has_originals = mounted.shares_drive(&point, &originals);
+        Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total, has_originals })
     };
-    MountedDisks::now().for_storage().into_iter().filter_map(offered).collect()
+    mounted.for_storage().into_iter().filter_map(offered).collect()
 }
 
 /// A folder as it is remembered: without links, so that one copy has one name. Its last parts may be missing.

@@ -86,7 +86,10 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             json!(guiding::begin_errand(&mut *visit.guiding.lock().await, (&visit.program, vault), &errand).await?)
         }
         Call::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
-        Call::Disks => json!(tokio::task::spawn_blocking(copies::disks).await?),
+        Call::Disks => {
+            let own = vault.clone();
+            json!(tokio::task::spawn_blocking(move || copies::disks(Some(&own))).await?)
+        }
         Call::Storage { folder } => json!(storage::level(&*visit.open(folder.is_none()).await?, folder).await?),
         Call::RoomUse => {
             let opened = visit.open(false).await?;
@@ -173,7 +176,11 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     } else {
         Copies::forget(vault, &folder)?;
     }
-    Ok(copies::objects(vault, now_ms()))
+    let mut all = copies::objects(vault, now_ms());
+    for chosen in all.as_array_mut().into_iter().flatten().filter(|copy| copy["folder"].as_str() == folder.to_str()) {
+        chosen["beside_originals"] = copies::is_beside_originals(vault, &folder).into();
+    }
+    Ok(all)
 }
 
 /// The page says what `potluck status` says, by running the same code.

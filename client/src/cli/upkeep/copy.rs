@@ -64,8 +64,8 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     let (context, session, begun) = (&context, context.open().await?, Instant::now());
     Copies::follow_disks(session.folder())?;
     let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
-    if potluck_proto::os::is_same_disk(&path, session.folder().path()) && !session.has_only_folders() {
-        screen.note(format!("{name} is on the disk of this computer's keys, and would be lost with it"));
+    if !session.has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
+        screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
     let mut options = UpdateOptions::default();
     (options.verifies_all, options.accepts_loss) = (args.verify, args.accept_loss);

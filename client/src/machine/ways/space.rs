@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::disks::MountedDisks;
 use potluck_proto::club::Prospect;
 use potluck_proto::human::ByteSize;
 
 use super::guide::{Answer, Asker, Guide, Outlook, Question, refuse};
 use super::{Answers, Club, folders};
 use crate::archive::{Excludes, PathKind, Pattern, Source};
+use crate::machine::copies::real_path;
 use crate::machine::error::MachineError;
 use crate::machine::host::Notice;
 use crate::machine::join::Join;
@@ -116,10 +118,9 @@ pub(super) fn when_alone<G: Guide>(
     kept: &[PathBuf],
     disks: &mut Vec<PathBuf>,
 ) -> Result<bool, G::Error> {
-    let is_beside_files = |place: &Path| {
-        let nearest = place.ancestors().find(|folder| folder.exists()).unwrap_or(place);
-        kept.iter().any(|folder| potluck_proto::os::is_same_disk(folder, nearest))
-    };
+    let real = |path: &Path| real_path(path).unwrap_or_else(|_| path.into());
+    let is_beside_files =
+        |place: &Path| MountedDisks::now().shares_drive(&real(place), &Vec::from_iter(kept.iter().map(|it| real(it))));
     if !asker.asks || !join.founds() || !disks.is_empty() || !is_beside_files(join.node.data()) {
         return Ok(false);
     }

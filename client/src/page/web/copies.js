@@ -29,7 +29,7 @@ function showField() {
 
 export async function offerDisks() {
   // Without the list, the folder can still be typed.
-  const disks = await call("disks", {}).catch(() => []);
+  const disks = (await call("disks", {}).catch(() => [])).filter((it) => !it.has_originals);
   const options = disks.map(({ path, name, total }) => new Option(`${name} (${size(total)})`, `${path.replace(/[/\\]$/, "")}/Potluck`));
   fill("copy-disk", ...options, new Option("Another place", ""));
   showField();
@@ -39,8 +39,10 @@ disk.onchange = showField;
 part("copy-form").onsubmit = (event) => {
   event.preventDefault();
   attempt("copies-said", async () => {
-    showCopies(await call("copy", { folder: disk.value || folder.value.trim(), keep: true }));
+    const copies = await call("copy", { folder: disk.value || folder.value.trim(), keep: true });
+    showCopies(copies);
     folder.value = "";
-    return "The copy begins within a minute, and is updated whenever its disk is there.";
+    const warning = copies.some((it) => it.beside_originals) ? " But it is on the same drive as your files or keys, and would be lost with them." : "";
+    return `The copy begins within a minute, and is updated whenever its disk is there.${warning}`;
   }, "Looking at the folder…");
 };

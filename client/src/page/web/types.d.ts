@@ -22,7 +22,7 @@ export interface Source {
   own: boolean; complete: boolean; has_places: boolean;
 }
 
-export interface Copy { folder: string; text: string }
+export interface Copy { folder: string; text: string; beside_originals?: boolean }
 
 export interface Progress { progress: string; bytes: number; total?: number; seconds_left?: number }
 
@@ -164,7 +164,7 @@ export interface Calls {
   "reach": [{ deputy?: string; key: string }, Ran<{ why: string; steps: string[]; deputy: string | null }>];
   "errand": [{ errand: Errand }, null];
   "dismiss": [{ token: string }, null];
-  "disks": [Nothing, { path: string; name: string; free: number; total: number }[]];
+  "disks": [Nothing, { path: string; name: string; free: number; total: number; has_originals: boolean }[]];
   "storage": [{ folder?: Item }, { parts: StoragePart[]; rest: number }];
   "room-use": [Nothing, { present: number; old_versions: number; deleted: number; deleted_until_ms: number | null }];
   "activity": [Nothing, Activity | null];

@@ -37,3 +37,9 @@ pub(crate) fn identity(volume: &Volume) -> Option<String> {
     let top = ["apfs", "hfs"].contains(&volume.file_system.as_str()).then(|| volume.path.metadata())?;
     Some(top.ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
 }
+
+/// `/dev/disk3s1` lies on the disk 3.
+pub(crate) fn drives(volume: &Volume) -> Vec<String> {
+    let number = volume.source.strip_prefix("/dev/disk").and_then(|rest| rest.split('s').next());
+    vec![number.unwrap_or(&volume.source).into()]
+}

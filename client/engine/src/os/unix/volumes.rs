@@ -7,6 +7,9 @@ use crate::os::{Volume, mount_table};
 /// These derive their `f_fsid` from their UUID. Most others take the number of the device, which changes.
 const WITH_LASTING_FSID: [&str; 5] = ["ext2", "ext3", "ext4", "btrfs", "zfs"];
 
+/// Most layers between a file system and its drives, such as LVM on LUKS on RAID.
+const LAYERS: usize = 8;
+
 /// The oldest mount comes first. Those of vaults are left out.
 pub(crate) fn all() -> Vec<Volume> {
     mount_table::read(parse)
@@ -34,4 +37,44 @@ pub(crate) fn identity(volume: &Volume) -> Option<String> {
     let device = Some(Path::new(&volume.source)).filter(|source| source.starts_with("/dev"))?.canonicalize().ok()?;
     let mut links = Path::new("/dev/disk/by-uuid").read_dir().ok()?.flatten();
     links.find(|link| link.path().canonicalize().is_ok_and(|target| target == device))?.file_name().into_string().ok()
+}
+
+/// Names of the drives that a volume lies on. A pool of ZFS counts as one drive, and so does a network share.
+pub(crate) fn drives(volume: &Volume) -> Vec<String> {
+    let source = Path::new(&volume.source);
+    if volume.file_system == "zfs" {
+        return volume.source.split('/').take(1).map(String::from).collect();
+    }
+    if !source.starts_with("/dev") {
+        return volume.source.contains([':', '/']).then(|| volume.source.clone()).into_iter().collect();
+    }
+    let device = source.canonicalize().unwrap_or(source.into());
+    drives_below(&Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()), LAYERS)
+}
+
+/// Follows a device's folder in sysfs to the whole drives.
+fn drives_below(device: &Path, layers: usize) -> Vec<String> {
+    let mut device = device.canonicalize().unwrap_or(device.into());
+    if device.join("partition").exists() {
+        device.pop();
+    }
+    let below = device.join("slaves").read_dir().into_iter().flatten().flatten().filter(|_| layers > 0);
+    let drives = Vec::from_iter(below.flat_map(|lower| drives_below(&lower.path(), layers - 1)));
+    if drives.is_empty() { vec![device.file_name().unwrap_or_default().to_string_lossy().into()] } else { drives }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_encrypted_partition_lies_on_its_drive() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |path| folder.path().join(path);
+        for path in ["sda/sda1/partition", "sda/sda2/partition", "dm-0/slaves", "sdb"] {
+            std::fs::create_dir_all(at(path)).unwrap();
+        }
+        std::os::unix::fs::symlink("../../sda/sda2", at("dm-0/slaves/sda2")).unwrap();
+        assert_eq!(["dm-0", "sda/sda1", "sdb"].map(|it| drives_below(&at(it), LAYERS)), [["sda"], ["sda"], ["sdb"]]);
+    }
 }

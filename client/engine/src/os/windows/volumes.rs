@@ -22,3 +22,8 @@ pub(crate) fn all() -> Vec<Volume> {
 pub(crate) fn identity(volume: &Volume) -> Option<String> {
     Some(metadata::stat(&volume.path).ok()?.dev()).filter(|serial| *serial != 0).map(|serial| format!("{serial:x}"))
 }
+
+/// Each letter counts as a drive of its own, also if it is only a partition.
+pub(crate) fn drives(volume: &Volume) -> Vec<String> {
+    vec![volume.path.to_string_lossy().into()]
+}

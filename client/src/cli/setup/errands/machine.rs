@@ -91,7 +91,7 @@ pub(super) async fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
 }
 
 pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let disks = copies::disks();
+    let disks = copies::disks(None);
     ensure!(!disks.is_empty(), "this computer shows no other disk. Plug one in, and try again");
     let join = own(page)?;
     let space = ByteSize(join.present_space().context("first choose how much space you give")?);
