@@ -69,7 +69,6 @@ case_tagging_photos_is_no_loss_and_scrambling_their_start_is_one() {
     tags holiday
     ends 8 potluck status
     never_says 'deleted or rewritten'
-    potluck agent work
     tags "$(head -c 2k /dev/urandom | tr -d '\0')"
     same "$(potluck status --json | grep -oE '"kind":"(deleted|shrunk)"' | sort -u | wc -l)" 2
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use crate::known_paths::{comes_and_goes, is_precious};
-use crate::loss_rule::{Loss, RewrittenPictures, is_ignored};
+use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
@@ -82,7 +82,10 @@ pub(super) async fn large_loss(
     let content = |entry: &Entry| content_hash(session, entry);
     let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
-    while let Some(difference) = differences.next().await?.filter(|_| lost.len() < FILES) {
+    // The pictures that the middle backup has rewritten too, and what counts of them if that only gave them new tags.
+    let mut rewritten_before = RewrittenPictures::default();
+    let mut twice = Vec::new();
+    while let Some(difference) = differences.next().await?.filter(|_| lost.len() + twice.len() < FILES) {
         let Difference { key, left, right } = &difference;
         let folder = folders.iter().position(|folder| key.starts_with(folder));
         if is_ignored(&difference, folder.map_or(&[], |at| &folders[at])) {
@@ -105,11 +108,22 @@ pub(super) async fn large_loss(
             None => None,
         };
         let is_settled = earlier.as_ref().is_some_and(|earlier| session.same_content(earlier, old));
-        if right.is_none() || is_settled || earlier.is_none() {
+        let list = match &earlier {
+            Some(earlier) if right.is_some() && !is_settled => {
+                rewritten_before.add(key, earlier, old).then_some(&mut twice)
+            }
+            _ => Some(&mut lost),
+        };
+        if let Some(list) = list {
             let flags = [is_precious(&key[folders[folder].len()..]), is_settled, is_settled && right.is_none()];
             let may_be_tagged = right.as_ref().is_some_and(|new| pictures[folder].add(key, old, new));
-            lost.push((content(old), folder, flags, may_be_tagged));
+            list.push((content(old), folder, flags, may_be_tagged));
         }
+    }
+    if let Some(before) = before.filter(|_| twice.len() as u64 >= FEW)
+        && Box::pin(rewritten_before.are_tagged(before, older)).await?
+    {
+        lost.append(&mut twice);
     }
     // Each folder's loss with the rewritten pictures, and without them.
     let mut losses = vec![[Loss::default(); 2]; folders.len()];
