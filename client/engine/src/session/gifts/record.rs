@@ -32,6 +32,10 @@ impl GiftRecord {
         [format!("{FOLDER}{}/", self.code.stripe).as_bytes(), &self.given].concat().into()
     }
 
+    pub(in crate::session) fn is_same_as(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+
     pub(super) fn to_change(&self) -> Change {
         let mut encoder = self.code.encode();
         encoder.bytes(self.to.as_bytes());
@@ -132,7 +136,7 @@ impl Writer {
     pub(in crate::session) async fn prune_gifts(&mut self) -> Result<PinnedGifts, SessionError> {
         let now_ms = self.session.now_ms();
         let (open, ended): (Vec<_>, Vec<_>) = self.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
-        let pinned = PinnedGifts::by(&self.session, open).await;
+        let mut pinned = PinnedGifts::by(&self.session, open).await;
         for (_, why) in &pinned.unreadable {
             // The rest of the list may be on a machine that is only asleep.
             if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
@@ -140,6 +144,11 @@ impl Writer {
             {
                 return Err(why.clone().into());
             }
+        }
+        // The nodes would miss a lost stripe for as long as a sweep lists it, even after the vault has been mended.
+        let missing = self.session.cluster().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
+        for lost in missing.lost(self.upload.scheme().k()) {
+            pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));
         }
         self.drop_gifts(&ended).await?;
         for (record, _) in &pinned.unreadable {

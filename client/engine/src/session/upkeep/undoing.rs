@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::remains::Remains;
+use crate::session::gifts::record::GiftRecord;
 use crate::session::history::merging::Joined;
 use crate::session::write::footing::QUORUM_WAIT;
 use crate::session::{
@@ -106,6 +107,7 @@ pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo
 }
 
 /// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
+/// A gift that has ended since then stays ended.
 async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
     let (heads, coded) = (session.quorum(QUORUM_WAIT).await?, session.inner.profile().coded);
     let now = session.state_of(&heads).await.ok();
@@ -118,6 +120,13 @@ async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer
     let mut old = Joined::default();
     session.join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
     (writer.joined.files, writer.joined.snapshots) = (old.files, old.snapshots);
+    let open = match &now {
+        Some(now) => GiftRecord::open(session, now).await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let mut ended = writer.gifts().await?;
+    ended.retain(|gift| !open.iter().any(|other| other.is_same_as(gift)));
+    writer.drop_gifts(&ended).await?;
     Ok((writer, now))
 }
 
