@@ -112,3 +112,35 @@ case_a_gift_outlasts_its_backup_but_not_an_erasure() {
     potluck prune
     ends 3 as bob receive "$single" --target again
 }
+
+case_shutting_a_thief_out_revives_no_gift() {
+    local since
+    has_a_holiday
+    potluck give f/holiday/note --to z2
+    since=$(date -d '1 second' +%FT%TZ)
+    eventually has_passed "$since"
+    potluck give f/holiday/note --to z2 --end
+    as new vault recover --stolen --since "$since" --sheet sheet.txt --no-passphrase --yes
+    ends 3 as new give f/holiday/note --to z2 --end
+}
+has_passed() { [[ $(date +%FT%TZ) > $1 ]]; }
+
+case_an_open_gift_does_not_keep_a_mended_loss_alive() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 2 --scheme 2+0
+    potluck node vaults assign --data node1 "$(id_of potluck)" "$(node_id 1)"
+    member bob 2
+    head -c 3M /dev/urandom >f/photo
+    potluck backup f
+    potluck vault scheme 1+1
+    potluck give f --to z2
+    stop 2
+    rm -r node2/store
+    potluck node fsck --new-store node2 </dev/null
+    start 2
+    eventually ends 9 potluck status
+    potluck backup f
+    potluck prune
+    eventually is_not_no
+}
+is_not_no() { [[ $(potluck status) =~ safe\?.(Yes|Careful) ]]; }

@@ -107,3 +107,56 @@ case_a_lost_computer_is_thinned_out_and_its_promise_is_kept() {
     ends 0 potluck snapshots --json
     never_says "$id"
 }
+
+case_the_version_before_a_doubtful_change_stays_until_that_is_accepted() {
+    local first
+    begins
+    schedules keys --thin on
+    for _ in 1 2 3 4 5; do
+        head -c 100k /dev/urandom >of-keys/safe.hc
+        touch -d 2015-06-01 of-keys/safe.hc
+        works keys
+    done
+    first=$(potluck snapshots --json | sed -n 1p)
+    passes 100
+    works keys
+    logs 'Thinned out 1 old backup'
+    same "$(potluck snapshots --json | sed -n 1p)" "$first"
+    potluck gaps --accept of-keys/safe.hc
+    passes 1
+    works keys
+    ends 1 same "$(potluck snapshots --json | sed -n 1p)" "$first"
+}
+
+case_after_an_undone_erasure_only_the_erased_versions_are_thinned_out() {
+    local whole
+    begins
+    schedules keys --thin on
+    potluck agent set --keep-daily 30
+    for _ in {1..5}; do
+        works keys
+        passes 1
+    done
+    whole=$(potluck snapshots --json)
+    potluck forget --erase of-keys/file1
+    potluck undelete --since 2020-01-01
+    has keys 10
+    for _ in {1..5}; do
+        works keys
+        passes 1
+    done
+    has keys 10
+    same "$(potluck snapshots --json | sed -n 1,5p)" "$whole"
+}
+
+case_a_computer_hears_that_another_has_erased_its_files() {
+    begins
+    guest second
+    works second
+    potluck forget --erase of-second/file1
+    ends 3 potluck gaps --home second
+    says 'of-second: 1 path that another computer has erased'
+    works second
+    ends 0 potluck gaps --home second
+    [[ $(potluck status --home second || true) == *'it is backed up again'* ]]
+}

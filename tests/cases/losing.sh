@@ -108,3 +108,23 @@ case_a_vault_is_created_while_two_of_five_are_off() {
     potluck put -q f/a first
     same "$(potluck cat first)" 1
 }
+
+case_a_copy_keeps_and_gives_back_what_only_its_earlier_state_has() {
+    fragile_vault
+    potluck vault join "$(potluck device add night -q)" --home night --no-passphrase
+    head -c 3M /dev/urandom >f/scrap
+    potluck backup f
+    potluck copy usb
+    mv usb drawer
+    # That moves the photo into a block that the copy lacks.
+    potluck forget --erase f/scrap
+    wipe 2
+    answers 9
+    mv drawer usb
+    for _ in 1 2; do eventually ends 6 potluck copy usb --free --home night; done
+    says 'keeps all its earlier states'
+    ends 0 potluck copy usb --free
+    says 'Mended 3'
+    potluck dump latest "$here/f/photo" | cmp - f/photo
+    potluck check --read-data
+}
