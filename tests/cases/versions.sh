@@ -60,6 +60,8 @@ case_rot_is_found_under_any_name_and_stays_known() {
     has_problem altered
     potluck gaps --accept disk/Family/wedding.mpg
     ends 1 has_problem altered
+    night
+    ends 1 grep altered keys/default/choices.json
 }
 
 case_another_disk_counts_as_absent_until_it_is_confirmed() {

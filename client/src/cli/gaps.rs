@@ -31,7 +31,7 @@ const UNSAVED: &str = "nothing has changed, as the choice cannot be saved";
 does not say Yes, and this command ends with code 3. Your choices count only on this computer."
 )]
 pub(super) struct Gaps {
-    /// Accept the gaps at or below this path for good. Backups still try to store those files
+    /// Accept the gaps at or below this path. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
     /// Add this left-out folder, the target of this link, or those of the links in this folder, to the nightly backup

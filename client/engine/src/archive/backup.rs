@@ -268,8 +268,10 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
-            if let Some(Err(error)) = self.setup.as_ref().map(|_| pass.note_disks()) {
-                tracing::warn!(%error, "cannot note which disks were backed up");
+            if let Some(Err(error)) =
+                self.setup.as_ref().map(|_| pass.use_up_acceptances().and_then(|()| pass.note_disks()))
+            {
+                tracing::warn!(%error, "cannot note which disks and files were confirmed");
             }
             if let Some(relatives) = relatives.filter(|_| snapshot.left_out == 0) {
                 relatives.end(session);

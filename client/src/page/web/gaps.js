@@ -39,6 +39,7 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
     const later = paths > 1 ? " Nor will it warn of later files in that folder with the same trouble." : "";
     const question = ["exchanged", "cloned"].includes(kind)
       ? `Back up the disk at ${path} as it is? Files that only the earlier disk had then count as deleted.`
+      : kind === "damaged" ? `Back up ${path} as it is? Its sound version is then thinned out like any other.`
       : `Do without ${path} for good? Potluck will not warn of it again.${later}`;
     if (!(await agrees(question, "Accept"))) return;
     await call("accept-gap", { kind, path });

@@ -12,7 +12,7 @@ use crate::archive::error::FileError;
 use crate::archive::walk::Found;
 use crate::loss_rule::FEW;
 use crate::os::{names, simulated};
-use crate::session::{Choices, Reader, SessionError};
+use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gap, GapKind};
@@ -118,18 +118,10 @@ impl Pass<'_> {
         Ok(is_read)
     }
 
-    /// After a complete nightly backup, the disks that it has read are the known ones. A confirmation serves only once.
+    /// After a complete nightly backup, the disks that it has read are the known ones.
     pub(in crate::archive::backup) fn note_disks(&self) -> std::io::Result<()> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
-        let paths = Vec::from_iter(source.paths.iter().map(|path| String::from_utf8_lossy(path)));
-        Choices::change(vault, |choices| {
-            for used @ (kind, path) in self.choices.accepted.iter().filter(|(kind, _)| UNCONFIRMED.contains(kind)) {
-                if paths.iter().any(|own| Gap::new(*kind, path.as_bytes(), 0, false).touches(own)) {
-                    choices.accepted.remove(used);
-                }
-            }
-        })?;
         let own = potluck_proto::os::canonical(vault.of_computer())?;
         let gaps = self.stats.gaps.all().iter().filter(|it| it.kind == GapKind::Disk || UNCONFIRMED.contains(&it.kind));
         vault.change_known_disks(|known| {

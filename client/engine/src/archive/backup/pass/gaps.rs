@@ -12,11 +12,14 @@ use crate::archive::report::Event;
 use crate::archive::walk::{Found, Walk, key_of};
 use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, names};
-use crate::session::{Reader, SessionError, Writer};
+use crate::session::{Choices, Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 use crate::vault::gaps::{Gap, GapKind, is_within};
 use crate::vault::path;
+
+/// Accepting a gap of these kinds speaks for the file or disk as it is now, and not for the next damage or disk.
+const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::Exchanged, GapKind::Cloned];
 
 /// A path that was not read, until its stand-in is known.
 pub(super) struct Lacking {
@@ -50,6 +53,18 @@ impl Pass<'_> {
             self.stats.gaps.add(Gap { accepted: true, ..gap });
         }
         is_open
+    }
+
+    /// Call this after a complete nightly backup.
+    pub(in crate::archive::backup) fn use_up_acceptances(&self) -> io::Result<()> {
+        Choices::change(self.backup.session.folder(), |choices| {
+            for used @ (kind, path) in self.choices.accepted.iter().filter(|(kind, _)| ACCEPTED_ONCE.contains(kind)) {
+                let gap = Gap::new(*kind, path.as_bytes(), 0, false);
+                if self.backup.source.paths.iter().any(|own| gap.touches(&String::from_utf8_lossy(own))) {
+                    choices.accepted.remove(used);
+                }
+            }
+        })
     }
 
     /// Records the running databases and the mounts that a walk has met. Call it once all files are read.
