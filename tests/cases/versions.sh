@@ -126,3 +126,20 @@ case_an_excluded_path_that_fits_nothing_gets_a_warning() {
     says 'warning: .*Privat'
     never_says '[.]cache'
 }
+
+case_a_disk_without_an_identity_is_known_by_its_files() {
+    needs root mounts mkfs.exfat mount.exfat-fuse
+    vault
+    [ ! -d /dev/disk/by-uuid ] || mount -t tmpfs none /dev/disk/by-uuid
+    stick share
+    mkdir share/Photos
+    tee share/Photos/{1..12}.jpg <<<photo
+    keeps share
+    night
+    mv share/{Photos,Pictures}
+    night
+    rm -r share/Pictures
+    touch share/strange
+    ends 3 night
+    same "$(stored share/Pictures/1.jpg)" photo
+}

@@ -22,11 +22,6 @@ pub(crate) fn is_on() -> bool {
     HOST.try_with(|_| ()).is_ok()
 }
 
-/// The identity of the simulated disk that is mounted at a folder. A file `FOLDER.disk` beside the folder holds it.
-pub(crate) fn disk_at(folder: &std::path::Path) -> Option<String> {
-    is_on().then(|| std::fs::read_to_string(folder.with_extension("disk")).ok())?
-}
-
 /// Runs work that blocks its thread. A simulation has only one.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     if is_on() { work() } else { tokio::task::block_in_place(work) }

@@ -15,7 +15,7 @@ use crate::archive::databases;
 use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
 use crate::disks::MountedDisks;
-use crate::known_paths::comes_and_goes;
+use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
@@ -71,9 +71,9 @@ pub(super) fn was_mounted(entry: &Entry) -> bool {
     entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
 }
 
-/// Whether a member would miss this file on a new disk. A database's log would even ruin a later version of it.
-pub(super) fn is_missed(key: &[u8]) -> bool {
-    !comes_and_goes(key, b"") && !databases::COMPANIONS.iter().any(|ending| key.ends_with(ending.as_bytes()))
+/// Whether a file belongs to one moment of its program. A database's log would ruin another version of that database.
+pub(super) fn is_fleeting(key: &[u8]) -> bool {
+    PathKind::of(key) == Some(PathKind::Lock) || databases::COMPANIONS.iter().any(|it| key.ends_with(it.as_bytes()))
 }
 
 /// Whether a local file is older than an entry, by more than FAT's rounding.
@@ -190,16 +190,15 @@ impl<'r> ParentScan<'r> {
                 .symlink_metadata()
                 .is_err_and(|why| why.kind() == ErrorKind::NotFound)
         };
-        self.cloned.has(key) && is_missed(key) && is_absent()
+        self.cloned.has(key) && !is_fleeting(key) && is_absent()
     }
 
-    /// Whether a file on a clone is older than its `old` entry. A database must be stored together with its logs.
+    /// Whether a file on a clone is older than its `old` entry.
     pub(super) fn has_newer_than_clone(&self, found: &Found, old: &Entry) -> bool {
         found.metadata.is_file()
             && is_older(&found.metadata, old)
             && self.cloned.has(&found.key)
-            && is_missed(&found.key)
-            && !databases::may_be_one(found.size())
+            && !is_fleeting(&found.key)
     }
 
     /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.

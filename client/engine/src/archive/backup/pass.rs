@@ -387,9 +387,15 @@ impl<'a> Pass<'a> {
         }
         if parent.lacks_disk(found, old.as_ref()).await?
             || (found.metadata.is_dir() && !Box::pin(self.admits_disk(parent, found, old.as_ref())).await?)
-            || old.as_ref().is_some_and(|old| parent.has_newer_than_clone(found, old))
         {
             return Ok(None);
+        }
+        if old.as_ref().is_some_and(|old| parent.has_newer_than_clone(found, old)) {
+            // A database must fit the logs beside it, so both of its versions are kept.
+            if !databases::has_header(found.place()) {
+                return Ok(None);
+            }
+            found.provenance.altered_ns = Some(found.metadata.mtime_ns());
         }
         if found.metadata.is_placeholder() {
             self.is_in_cloud(found, old.as_ref());

@@ -3,22 +3,30 @@
 //! Its identity decides, and the files where it has none. Another disk counts as absent until the member confirms it.
 //! A disk with most of the old files is backed up, but may be a stale clone, so what it lacks stays.
 
+use std::collections::HashSet;
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
 use super::Pass;
-use crate::archive::backup::parent::{ParentScan, is_missed, is_older, place_of};
+use crate::archive::backup::parent::{ParentScan, is_fleeting, is_older, place_of, was_mounted};
 use crate::archive::error::FileError;
-use crate::archive::walk::Found;
+use crate::archive::walk::{Found, Walk};
+use crate::known_paths::comes_and_goes;
 use crate::loss_rule::FEW;
-use crate::os::{names, simulated};
+use crate::os::{FileMetadata, names, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::path;
 
 /// So many files with their old names and sizes show that a disk without an identity is the same.
 const PROOF: u64 = 32;
+
+/// Most paths of such a disk that are searched for files that have moved.
+const SAMPLE: usize = 10_000;
 
 /// Bytes of the hash of an identity that are stored.
 const IDENTITY_LEN: usize = 16;
@@ -44,7 +52,7 @@ impl FileCensus {
             && let Some((key, entry)) = scan.next().await?
         {
             tokio::task::consume_budget().await;
-            if entry.kind != Kind::File || !is_missed(&key) {
+            if entry.kind != Kind::File || is_fleeting(&key) || comes_and_goes(&key, folder) {
                 continue;
             }
             census.stored += 1;
@@ -69,6 +77,20 @@ impl FileCensus {
     }
 }
 
+/// Whether a sample of a disk has so many of the stored files at any path, as after a folder was renamed.
+async fn has_files_elsewhere(reader: &Reader, point: &Found, mut wanted: u64) -> Result<bool, SessionError> {
+    let sample = Walk::for_copy(&point.path, &[]).take(SAMPLE).flatten().filter(|it| it.size() > 0);
+    let mut sample =
+        HashSet::<_>::from_iter(sample.map(|it| (it.size(), it.metadata.mtime_ns(), path::name(&it.key).to_vec())));
+    let mut scan = reader.scan(point.key.clone().into());
+    while wanted > 0
+        && let Some((key, entry)) = scan.next().await?
+    {
+        wanted -= u64::from(sample.remove(&(entry.size, entry.mtime_ns, path::name(&key).to_vec())));
+    }
+    Ok(wanted == 0)
+}
+
 impl Pass<'_> {
     /// Fills a folder's provenance in. Returns false if another disk is mounted there, which is not to be read.
     pub(super) async fn admits_disk(
@@ -78,12 +100,11 @@ impl Pass<'_> {
         old: Option<&Entry>,
     ) -> Result<bool, SessionError> {
         let source = self.backup.source;
-        let identity = match simulated::disk_at(&found.path) {
-            None if simulated::is_on() || !source.filter.disks.is_lasting_at(&found.path) => return Ok(true),
-            None => source.filter.disks.identity_at(&found.path),
-            identity => identity,
-        };
-        found.provenance.disk = identity.map(|it| Bytes::copy_from_slice(&Digest::of(it.as_bytes()).0[..IDENTITY_LEN]));
+        if simulated::is_on() || !source.filter.disks.is_lasting_at(&found.path) {
+            return Ok(true);
+        }
+        let hashed = |identity: &String| Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN]);
+        found.provenance.disk = source.filter.disks.identity_at(&found.path).as_ref().map(hashed);
         // A person's own command or script may well back up one card after another at one path.
         if self.backup.setup.is_none() || !source.awaits_disk(&found.path) {
             return Ok(true);
@@ -93,7 +114,14 @@ impl Pass<'_> {
             None => self.related.newest(&found.key, false).await,
         };
         let Some((reader, entry)) = last else { return Ok(true) };
-        let known = Provenance::of(&entry).disk;
+        let known = Provenance::of(&entry).disk.or_else(|| {
+            // Version 0.5.0 has noted the identity only on the computer.
+            let noted = self.backup.session.folder().known_disks().0;
+            let is_there = |folder: &PathBuf| was_mounted(&entry) && source.roots.contains(folder);
+            let (_, disk) =
+                noted.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
+            disk.ids.first().map(hashed)
+        });
         if known.is_some() && known == found.provenance.disk {
             return Ok(true);
         }
@@ -102,6 +130,9 @@ impl Pass<'_> {
         let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED.into_iter().any(is_confirmed)) else {
             return Ok(true);
         };
+        if known.is_none() && has_files_elsewhere(reader, found, census.stored.div_ceil(4).min(PROOF)).await? {
+            return Ok(true);
+        }
         // Only the parent's files are in the draft already, so after a change of the list a clone waits for one run.
         let is_read = kind == GapKind::Cloned && old.is_some();
         if is_read {

@@ -45,6 +45,7 @@ impl Pass<'_> {
             Finding::Altered => Some(found.metadata.mtime_ns()),
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
         };
+        let altered_ns = found.provenance.altered_ns.or(altered_ns);
         found.provenance.altered_ns = altered_ns.filter(|_| self.remark(GapKind::Altered, &found.path));
         match finding {
             Finding::Nothing => ContentSource::Undecided,
