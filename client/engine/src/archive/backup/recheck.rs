@@ -25,8 +25,8 @@ use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::os::metadata::{lstat, renumbers, traces_writes};
 use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
-use crate::session::{Reader, StateFile};
-use crate::vault::attributes::Attributes;
+use crate::session::{Reader, StateFile, is_loss};
+use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::chunker::CHUNK_MAX;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
@@ -47,6 +47,9 @@ const SUSPECTS: usize = 10_000;
 /// A program that has mapped a file into its memory can go on writing without a trace, until the system saves the page.
 /// Linux does that after about 30 seconds.
 const RESTED_MS: u64 = 120_000;
+
+/// Most backups in a row, interrupted or started by hand, whose unrested files are remembered.
+const UNRESTED_SPANS: usize = 64;
 
 /// Most bytes of holes in a file that is compared in one go.
 const HOLES_LIMIT: u64 = 1 << 30;
@@ -117,6 +120,9 @@ struct RecheckRecord {
     /// By their keys.
     #[serde(default)]
     damaged: BTreeMap<String, KnownDamage>,
+    /// A file with such a modification time had not rested when a backup read it, and has not been compared since.
+    #[serde(default)]
+    unrested_ms: Vec<Range<u64>>,
 }
 
 impl StateFile for RecheckRecord {
@@ -138,8 +144,6 @@ pub(super) struct Rechecks<'a> {
     /// By device: whether a write may leave no trace in the metadata.
     hides_writes: BTreeMap<u64, bool>,
     damaged_in_parent: BTreeSet<String>,
-    /// A file with such a modification time had not rested when the parent read it.
-    unrested_ms: Range<u64>,
 }
 
 impl<'a> Rechecks<'a> {
@@ -157,24 +161,22 @@ impl<'a> Rechecks<'a> {
                 }
             }
         }
-        Self {
-            backup,
-            saved,
-            record,
-            hides_writes: BTreeMap::new(),
-            damaged_in_parent: BTreeSet::new(),
-            unrested_ms: 0..0,
-        }
+        Self { backup, saved, record, hides_writes: BTreeMap::new(), damaged_in_parent: BTreeSet::new() }
     }
 
     pub(super) fn follow(&mut self, parent: &Snapshot, its_gaps: &Gaps) {
         let damaged = its_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
-        self.unrested_ms = parent.time_ms.saturating_sub(RESTED_MS)..parent.time_ms.saturating_add(parent.took_ms);
+        if self.record.sliced_ms.is_some() {
+            let spans = &mut self.record.unrested_ms;
+            spans.drain(..spans.len().saturating_sub(UNRESTED_SPANS));
+            spans.push(parent.time_ms.saturating_sub(RESTED_MS)..parent.time_ms.saturating_add(parent.took_ms));
+        }
     }
 
     pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
         if is_complete && self.backup.setup.is_some() {
+            self.record.unrested_ms.clear();
             // A damaged file of these folders that is in no gap has gone.
             let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
             self.record.damaged.retain(|key, _| {
@@ -234,7 +236,8 @@ impl<'a> Rechecks<'a> {
     }
 
     fn had_rested(&self, old: &Entry) -> bool {
-        !u64::try_from(old.mtime_ns / 1_000_000).is_ok_and(|ms| self.unrested_ms.contains(&ms))
+        !u64::try_from(old.mtime_ns / 1_000_000)
+            .is_ok_and(|ms| self.record.unrested_ms.iter().any(|span| span.contains(&ms)))
     }
 
     fn is_in_cloud(&self, found: &Found) -> bool {
@@ -250,11 +253,13 @@ impl<'a> Rechecks<'a> {
         // A program that keeps the modification time may have written since the walk was here.
         let is_untouched = if_unchanged(old, found).is_some()
             && lstat(found.place()).is_ok_and(|now| stamp(&now) == stamp(&found.metadata));
-        if old.mode != found.metadata.mode() & 0o7777 {
+        let old_owner = Attributes::of(old).ok().and_then(|had| had.owner);
+        let has_new_owner = old_owner.is_some() && old_owner != found.metadata.owner();
+        if has_new_owner || old.mode != found.metadata.mode() & 0o7777 {
             WriteTrace::Unknown
         } else if !is_untouched || !self.had_rested(old) {
             WriteTrace::Likely
-        } else if traces_writes(found.place()) && !simulated::is_on() {
+        } else if traces_writes(found.place()) && !self.is_costly(found) && !simulated::is_on() {
             WriteTrace::RuledOut
         } else {
             WriteTrace::Unknown
@@ -271,10 +276,16 @@ impl<'a> Rechecks<'a> {
                 first
                     .is_some_and(|at| offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&stored, before + at))
             }
-            // The stored chunk may only be on machines that sleep.
-            Err(_) => return weigh(self.write_trace(found, old).min(WriteTrace::Unknown), false, &found.key),
+            // The stored chunk may only be on machines that sleep. The file stays a suspect.
+            Err(error) if !is_loss(&error) && if_unchanged(old, found).is_some() => return Finding::Nothing,
+            Err(_) => return Finding::Altered,
         };
-        weigh(self.write_trace(found, old), looks_like_damage, &found.key)
+        let trace = self.write_trace(found, old);
+        // The stored bytes are in doubt themselves, and the member may have put the sound ones back.
+        if trace != WriteTrace::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
+            return Finding::Altered;
+        }
+        weigh(trace, looks_like_damage, &found.key)
     }
 
     fn round(&mut self, is_likely: bool) -> &mut Round {

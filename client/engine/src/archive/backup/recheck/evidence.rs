@@ -14,11 +14,11 @@ pub(super) const WINDOW: usize = 256;
 const VARIED: usize = 130;
 
 /// Whether a program has written to a file, by its metadata.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteTrace {
     /// The change time is as before, on a file system on which each write sets it.
     RuledOut,
-    /// The file system would not show it, or a new mode explains the new change time.
+    /// The file system would not show it, or a new mode or owner explains the new change time.
     Unknown,
     /// The change time is new, or the file was still being written when it was stored.
     Likely,
