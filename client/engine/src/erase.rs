@@ -132,8 +132,13 @@ impl Erasure {
     }
 
     /// The other paths that have the contents of one of its files. The erasure leaves those alone.
-    pub async fn other_places(&self, session: &Session, state: &State) -> Result<OtherPlaces, TaskError> {
-        Ok(other_places::find(&self.target, session, state).await?)
+    pub async fn other_places(
+        &self,
+        preview: &ErasePreview,
+        session: &Session,
+        state: &State,
+    ) -> Result<OtherPlaces, TaskError> {
+        Ok(other_places::find(&self.target, preview, session, state).await?)
     }
 
     /// With `now`, it also ends the delay of all that has been deleted, for which the session needs the vault's words.
@@ -146,7 +151,6 @@ impl Erasure {
     ) -> Result<Erased, TaskError> {
         session.may_remove()?;
         Box::pin(self.rewrite(session, observer)).await?;
-        exclusions::note_erased(session, &self.target.name)?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
@@ -212,6 +216,9 @@ impl Erasure {
             erasures.add_replaced(replaced, session.now_ms());
         })?;
         writer.commit().await?;
+        if let Some(newest) = preview.snapshots.iter().max_by_key(|it| it.snapshot.complete) {
+            exclusions::note_erased(session, &self.target.name, newest)?;
+        }
         ended.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
         if journal.chores.shrunk.is_empty() { Ok(()) } else { Ok(journal.write(vault).map_err(io::Error::other)?) }
     }

@@ -6,9 +6,10 @@ use std::io;
 use std::path::PathBuf;
 
 use super::rewriting::Target;
+use crate::computers::facts::lineage_of;
 use crate::human;
 use crate::nightly::{Profile, ProfileError};
-use crate::session::{Choices, ErasedPath, Session, SessionError, State};
+use crate::session::{Choices, ErasedPath, ListedSnapshot, Session, SessionError, State};
 use crate::tasks::TaskError;
 
 /// Most erasures that are remembered. The record of a computer's set-up must have room for them.
@@ -25,8 +26,7 @@ pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
     let erased = ErasedPath {
         path: Target::of(path).map_err(io::Error::other)?.name,
-        host: session.host().into(),
-        erased_ms: None,
+        backup: None,
         dropped: only_in(&before, edited, "paths").map_err(io::Error::other)?,
         excluded: only_in(edited, &before, "exclude-path").map_err(io::Error::other)?,
     };
@@ -39,17 +39,20 @@ pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result
     edited.save().map_err(io::Error::other)
 }
 
-/// Notes that no backup has this path any more.
-pub(super) fn note_erased(session: &Session, path: &str) -> io::Result<()> {
+/// Notes that a path is erased, and from which backup last.
+pub(super) fn note_erased(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     Choices::change(session.folder(), |choices| {
-        choices.erased.iter_mut().filter(|it| it.path == path).for_each(|it| it.erased_ms = Some(session.now_ms()));
+        for erased in choices.erased.iter_mut().filter(|it| it.path == path) {
+            erased.backup.get_or_insert_with(|| lineage_of(newest));
+        }
     })
 }
 
+/// An older backup that comes back for the sake of some other file does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     for listed in session.snapshots_that_are_listed(state).await?.0 {
-        let is_earlier = listed.snapshot.host == erased.host && Some(listed.snapshot.time_ms) <= erased.erased_ms;
-        if is_earlier && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
+        let is_meant = erased.backup == Some(lineage_of(&listed));
+        if is_meant && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);
         }
     }
@@ -60,7 +63,7 @@ fn take_back(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError>
     let mut profile = Profile::nightly(&session.folder().owners_or_own())?;
     let mut folders = profile.paths("paths")?;
     // A member who has ended the nightly backup does not want it back.
-    if folders.is_empty() {
+    if !profile.backup()?.has_files() {
         return Ok(());
     }
     folders.retain(|folder| !erased.dropped.contains(folder));

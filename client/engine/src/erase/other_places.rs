@@ -4,9 +4,10 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
+use super::ErasePreview;
 use super::rewriting::Target;
 use crate::computers::facts::series_of;
-use crate::session::{Session, SessionError, State};
+use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
@@ -41,22 +42,30 @@ async fn each_file(
     Ok(())
 }
 
-pub(super) async fn find(target: &Target, session: &Session, state: &State) -> Result<OtherPlaces, SessionError> {
+/// The contents are those that the `target` has in the trees of the `preview`.
+pub(super) async fn find(
+    target: &Target,
+    preview: &ErasePreview,
+    session: &Session,
+    state: &State,
+) -> Result<OtherPlaces, SessionError> {
     let state = state.with_catalog();
-    let mut all = session.snapshots(&state).await?;
-    all.sort_by_cached_key(series_of);
-    let mut trees = vec![state.at(&Snapshot::default()), state.clone()];
-    trees.extend(all.iter().map(|listed| state.at(&listed.snapshot)));
-
+    let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_present_files: bool| {
+        snapshots.sort_by_cached_key(series_of);
+        let mut trees = vec![state.at(&Snapshot::default())];
+        trees.extend(with_present_files.then(|| state.clone()));
+        trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
+        trees
+    };
     let mut contents = HashSet::new();
-    each_file(session, &trees, |key, file| {
+    each_file(session, &trees_of(preview.snapshots.clone(), preview.in_present_files), |key, file| {
         if target.holds(key) && contents.len() < CONTENTS {
             contents.insert(session.content_id(file));
         }
     })
     .await?;
     let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS };
-    each_file(session, &trees, |key, file| {
+    each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
         if !target.holds(key) && contents.contains(&session.content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());
         }

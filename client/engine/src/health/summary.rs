@@ -57,7 +57,7 @@ impl ProblemKind {
             Self::Altered => ["A file has changed in a way that may be damage.",
                 "Its earlier version is kept too."],
             Self::Erased => ["Another computer has erased a path from this one's backups.",
-                "The last backup has it again."],
+                "If it is still here and not left out, it is backed up again."],
             Self::Cache => ["A folder that may be your own is left out as a cache.",
                 "To back it up, delete the file CACHEDIR.TAG in it."],
             Self::NodeDown => ["This computer has stopped serving the club.",

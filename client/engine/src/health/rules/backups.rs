@@ -143,7 +143,7 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
 /// Each kind of remark, with its problem and its advice.
 const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Altered, ProblemKind::Altered, "Open it. If it is damaged, put the earlier version back, which is kept."),
-    (GapKind::Erased, ProblemKind::Erased, "It is backed up again. Leave it out here too, or undo the erasure."),
+    (GapKind::Erased, ProblemKind::Erased, "If it is still here and not left out, it is backed up again."),
     (GapKind::Cache, ProblemKind::Cache, "It is left out. To back it up, run 'potluck gaps --keep PATH'."),
 ];
 

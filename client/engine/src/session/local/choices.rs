@@ -37,13 +37,12 @@ pub struct Choices {
     pub erased: Vec<ErasedPath>,
 }
 
-/// A path that was erased from the backups of a host, and what that has changed in the nightly profile.
+/// A path that was erased from the backups, and what that has changed in the nightly profile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedPath {
     pub(crate) path: String,
-    pub(crate) host: String,
-    /// `None` until the backups are rewritten.
-    pub(crate) erased_ms: Option<u64>,
+    /// The lineage of the newest backup that had it; `None` until that is rewritten.
+    pub(crate) backup: Option<String>,
     /// The folders that have left `paths`.
     pub dropped: Vec<PathBuf>,
     /// The paths that have joined `exclude-path`.

@@ -28,7 +28,7 @@ pub(crate) struct Erasing<'a> {
     /// As a snapshot has it.
     path: Vec<u8>,
     erasure: Erasure,
-    host: Option<String>,
+    pub(crate) host: Option<String>,
     pub(crate) preview: ErasePreview,
     pub(crate) other_places: OtherPlaces,
 }
@@ -40,7 +40,7 @@ impl<'a> Erasing<'a> {
         let preview = Box::pin(erasure.preview(session, &state)).await?;
         let other_places = match preview.is_empty() {
             true => OtherPlaces::default(),
-            false => Box::pin(erasure.other_places(session, &state)).await?,
+            false => Box::pin(erasure.other_places(&preview, session, &state)).await?,
         };
         Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
     }

@@ -49,7 +49,11 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         let form = Form::new("Other files have the same contents", "Next").option("Keep them", "");
         let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
         let Some(at) = page.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
-        let other = Erasing::plan(&session, &places.remove(at), None).await?;
+        let other = Erasing::plan(&session, &places.remove(at), erasing.host.clone()).await?;
+        ensure!(
+            !other.preview.is_empty(),
+            "the first path is removed, but only another computer's backups have this one"
+        );
         page.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
         sentences = other.run(page.context, now).await?.1;
     }
