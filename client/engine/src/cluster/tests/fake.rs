@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -14,6 +14,7 @@ use potluck_proto::key::{PublicKey, SecretKey};
 use potluck_proto::member::{MemberRecord, MemberTable};
 use potluck_proto::proof::{chunk_around, prove};
 use potluck_proto::replica::{RefusedHead, Replica, ReplicaList};
+use potluck_proto::ring::Ring;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader};
 use potluck_proto::transport::{Answer, Caller, Endpoint, Executor, Gate, Limits, Role, Service};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -68,6 +69,8 @@ pub(crate) struct State {
 pub(crate) struct Fake {
     cert: MemberCert,
     table: Mutex<Option<MemberTable>>,
+    /// All nodes share it. Building it for each request would make a busy machine miss the deadlines.
+    ring: Arc<OnceLock<Ring>>,
     state: Mutex<State>,
 }
 
@@ -207,7 +210,7 @@ impl Fake {
 
     fn heads(&self, vault: &[u8], head: Option<Bytes>) -> Result<Answer, wire::Error> {
         let vault = VaultId::from_slice(vault).unwrap();
-        let list = ReplicaList::new(self.table().ring().head_replicas(&vault));
+        let list = ReplicaList::new(self.ring.get_or_init(|| self.table().ring()).head_replicas(&vault));
         let mut state = self.state();
         let replica = state.replicas.entry(vault).or_default();
         if replica.follow(&list, None) {
@@ -294,6 +297,7 @@ impl World {
         let founder = key(1);
         let mut table = MemberTable::new(founder.public().into());
         let mut nodes = BTreeMap::new();
+        let ring = Arc::default();
         for seed in 0..count {
             let key = key(100 + seed);
             let cert = MemberCert::issue(&founder, key.public().into(), "", 0, 0);
@@ -313,7 +317,12 @@ impl World {
                 software: String::new(),
             };
             table.add_record(record.sign(&key));
-            let fake = Arc::new(Fake { cert: cert.clone(), table: Mutex::default(), state: Mutex::default() });
+            let fake = Arc::new(Fake {
+                cert: cert.clone(),
+                table: Mutex::default(),
+                ring: Arc::clone(&ring),
+                state: Mutex::default(),
+            });
             endpoint.serve(fake.clone());
             nodes.insert(cert.node(), (endpoint, fake));
         }
