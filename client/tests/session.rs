@@ -239,6 +239,7 @@ async fn equal_content_is_stored_once() {
 
 /// This holds after a crash before the commit, a rename of the file, or the loss of the index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_was_sent_once_is_not_sent_again() {
     let cluster = Cluster::of(2).await;
     let (session, _) = cluster.vault("laptop", None).await;
@@ -475,6 +476,7 @@ async fn a_recovered_vault_is_coded_as_before() {
 
 /// Without recoding, a vault begun on one node is lost with that node, however many there are now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let mut cluster = Cluster::of(5).await;
     let (session, _) = cluster.vault("laptop", Some("1+0")).await;

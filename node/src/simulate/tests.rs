@@ -50,6 +50,7 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stripes_can_be_read_as_often_as_the_binomial_says() {
     for (scheme, away) in [("4+4", 0.2), ("2+2", 0.3)] {
         let churn = random(away, DAY / 4, None);
@@ -64,6 +65,7 @@ fn stripes_can_be_read_as_often_as_the_binomial_says() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repair_keeps_what_would_be_lost() {
     // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));

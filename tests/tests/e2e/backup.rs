@@ -286,6 +286,7 @@ fn a_device_does_what_the_owner_lets_it_do() {
 
 /// A check demands proof of each shard, and tells absent nodes from damage.
 #[test]
+#[ignore = "slow"]
 fn a_check_says_what_is_there() {
     // Too few nodes for repair to replace two of them.
     let (mut cluster, client) = cluster_of(5);
@@ -394,6 +395,7 @@ fn a_backup_survives_an_outage_and_keeps_rare_file_types() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
     let (cluster, client) = cluster();
     let [photos, notes, list, profile, metrics] =

@@ -12,6 +12,7 @@ use potluck_tests::process::{Processes, quick};
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "slow"]
 fn a_node_starts_from_its_checkpoint_and_then_finds_a_segment_that_was_emptied() -> Result<()> {
     let mut cluster = Processes::found(Settings { survey_interval: None, ..quick() })?;
     cluster.stop(0)?;

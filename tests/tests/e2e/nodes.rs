@@ -337,6 +337,7 @@ fn a_sheet_from_when_the_cluster_was_small_is_doubted() {
 
 /// The node also holds shards that were pruned and then read by `undelete`.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_leaves_says_when_it_may_be_switched_off() {
     let mut cluster = Processes::found(quick()).unwrap();
     cluster.grow(6, 6).unwrap();

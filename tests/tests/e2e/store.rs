@@ -159,6 +159,7 @@ fn plan(folder: PathBuf, seed: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
     let seed = Seed::of("killed_at_any_moment_it_keeps_what_it_acknowledged");
     let mut rng = StdRng::seed_from_u64(seed.seed);

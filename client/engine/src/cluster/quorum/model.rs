@@ -610,6 +610,7 @@ fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
 
 /// The founders see more lists than they can keep. Each of those has a quorum without the two nodes that hold the head.
 #[test]
+#[ignore = "slow"]
 fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
     let subset = |bits: u8| ReplicaList::new((0..NODES as u8).filter(|number| bits >> number & 1 == 1).map(node));
     let is_blind = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();

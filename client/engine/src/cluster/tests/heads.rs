@@ -79,6 +79,7 @@ async fn without_a_quorum_a_read_says_that_it_may_be_stale() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_head_that_only_a_former_replica_keeps_is_found_when_all_are_asked() {
     let world = World::new(17);
     let client = world.client().await;

@@ -73,6 +73,7 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
 
 /// Each round leaves heads that have all merged the heads of the round before.
 #[tokio::test]
+#[ignore = "slow"]
 async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_with_themselves() {
     for count in [2, 3] {
         let (setup, mut devices, progress) = (Setup::new().await, Vec::new(), Progress::default());

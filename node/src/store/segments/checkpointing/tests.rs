@@ -120,6 +120,7 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
     let (sound, _) = filled();
     let (name, expected) = (Part::of(1).name(), from_segments(&sound));

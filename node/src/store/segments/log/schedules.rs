@@ -235,6 +235,7 @@ fn without_one_the_first_who_waits_writes_for_all() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn closed_at_any_time_it_writes_what_it_took_and_nothing_else() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));

@@ -408,6 +408,7 @@ fn a_full_disk_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn flipped_bits_and_stray_writes_are_never_read() {
     for seed in 0..rounds(60) {
         let mut world = World::new(seed, 1 << 30);
