@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use self::known::KnownDisks;
 pub use self::probe::ask_within;
-use crate::os::{Volume, volumes};
+use crate::os::{Volume, simulated, volumes};
 pub(crate) use crate::vault::setup::FolderOnDisk;
 
 const NETWORK: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "smbfs", "afpfs", "webdav"];
@@ -80,8 +80,9 @@ pub struct MountedDisks {
 impl MountedDisks {
     #[must_use]
     pub fn now() -> Self {
+        let all = simulated::volumes().unwrap_or_else(volumes::all);
         // The last mount at a path hides the earlier ones.
-        Self { volumes: volumes::all().into_iter().map(|it| (it.path.clone(), (DiskKind::of(&it), it))).collect() }
+        Self { volumes: all.into_iter().map(|it| (it.path.clone(), (DiskKind::of(&it), it))).collect() }
     }
 
     pub(crate) fn mount_points(&self) -> impl Iterator<Item = &PathBuf> + Clone {
@@ -106,7 +107,7 @@ impl MountedDisks {
     /// What the disk at this mount point is known by, wherever it is mounted.
     pub(crate) fn identity_at(&self, point: &Path) -> Option<String> {
         let (kind, volume) = self.volumes.get(point)?;
-        let whole = match kind.is_device() {
+        let whole = match kind.is_device() && !simulated::is_on() {
             true => volumes::identity(volume),
             // A share's source names its server.
             false => Some(volume.source.clone()).filter(|source| source.contains([':', '/'])),

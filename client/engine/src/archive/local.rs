@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use super::secrets::{HEAD_LEN, SEARCHED, Secret, Secrets, may_hold_one};
 use crate::os::files::{hole_end, open_unfollowed};
 use crate::os::metadata::stat;
-use crate::os::{FileAt, FileIdentity, FileMetadata};
+use crate::os::{FileAt, FileIdentity, FileMetadata, simulated};
 use crate::session::Holes;
 
 /// The unit of `st_blocks`, in bytes.
@@ -113,6 +113,9 @@ pub(super) fn is_empty_folder(path: &Path) -> bool {
 
 /// Whether a folder is on another file system than the folder above it. Looking inside wakes an automounter.
 pub(super) fn is_mount_point(folder: &Path) -> bool {
+    if let Some(is_mounted) = simulated::is_mount_point(folder) {
+        return is_mounted;
+    }
     let device = |path: &Path| stat(path).ok().map(|metadata| metadata.dev());
     device(&folder.join(".")).zip(folder.parent().and_then(device)).is_some_and(|(own, above)| own != above)
 }

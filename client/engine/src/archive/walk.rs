@@ -13,7 +13,7 @@ use crate::copy::{BLOCKS, is_copy};
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::{DATABASES, PathKind};
 use crate::os::metadata::{Stat, lstat, stat};
-use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names};
+use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 use crate::vault::attributes::Provenance;
 
@@ -340,9 +340,9 @@ impl Iterator for Walk<'_> {
                 server.note_file(&next.path, &metadata);
             }
             let Next { path, key, origin, inside, .. } = next;
+            let has_own_device = || origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device);
             let mounted = metadata.is_dir()
-                && origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device)
-                && !is_subvolume(&path);
+                && simulated::is_mount_point(&path).unwrap_or_else(|| has_own_device() && !is_subvolume(&path));
             let named = inside && (origin.is_none() || self.is_named_too(&path));
             let in_image = in_image.map(|(place, _)| place);
             let provenance = Provenance::default();

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DAY_MS, HOUR_MS, Journal, MINUTE_MS, Outcome, Settings};
 use crate::exit::ExitCode;
+use crate::os::simulated;
 
 /// The first delay after a failure. It doubles up to a limit, which is short while machines are missing: friends may
 /// be online together for only an hour.
@@ -42,7 +43,7 @@ impl Patience {
         let pause = self.pause;
         self.budget = self.budget.checked_sub(pause).filter(|_| code == ExitCode::Unavailable)?;
         // Add jitter, because other clients wait for the same nodes.
-        self.pause = pause.mul_f64(rand::random_range(1.5..2.0)).min(Duration::from_millis(UNREACHED_RETRY_MS));
+        self.pause = pause.mul_f64(simulated::jitter(1.5..2.0)).min(Duration::from_millis(UNREACHED_RETRY_MS));
         Some(pause)
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
-use crate::os::{FileIdentity, FileMetadata};
+use crate::os::{FileIdentity, FileMetadata, simulated};
 use crate::vault::entry::Kind;
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -70,6 +70,10 @@ impl FileMetadata for Metadata {
     }
 
     fn mtime_ns(&self) -> i64 {
+        // The system dates a folder by the real clock.
+        if self.is_dir() && simulated::is_on() {
+            return 0;
+        }
         self.mtime().saturating_mul(SECOND_NS).saturating_add(self.mtime_nsec())
     }
 
@@ -108,7 +112,9 @@ pub(crate) fn renumbers(place: &Path) -> bool {
 /// Whether no program can write to a file at `place` without giving it a new change time.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn traces_writes(place: &Path) -> bool {
-    rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
+    simulated::traces_writes(place).unwrap_or_else(|| {
+        rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
+    })
 }
 
 /// The major and the minor number of a device.

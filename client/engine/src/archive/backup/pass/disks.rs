@@ -15,7 +15,7 @@ use crate::archive::error::FileError;
 use crate::archive::walk::{Found, Walk};
 use crate::known_paths::comes_and_goes;
 use crate::loss_rule::FEW;
-use crate::os::{FileMetadata, names, simulated};
+use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::{Entry, Kind};
@@ -100,7 +100,7 @@ impl Pass<'_> {
         old: Option<&Entry>,
     ) -> Result<bool, SessionError> {
         let source = self.backup.source;
-        if simulated::is_on() || !source.filter.disks.is_lasting_at(&found.path) {
+        if !source.filter.disks.is_lasting_at(&found.path) {
             return Ok(true);
         }
         let hashed = |identity: &String| Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN]);
