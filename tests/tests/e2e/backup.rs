@@ -151,9 +151,9 @@ fn what_was_backed_up_comes_back_with_all_that_it_was() {
     assert_eq!(first["new"], plan[0]["new"]);
     let again = objects(&backup(&[]).ok().unwrap()).remove(0);
     assert_eq!((&again["new"], &again["bytes_read"]), (&0.into(), &0.into()), "{again}");
-    // Other tests change the system's temporary folder, which is a parent.
+    // Other programs change the temporary folder and those above it, which are parents. The root has no entry.
     let changed = again["changed"].as_u64().unwrap();
-    assert!(changed <= 1, "{again}");
+    assert!(changed < std::env::temp_dir().ancestors().count() as u64, "{again}");
     assert_eq!(again["unchanged"].as_u64().unwrap() + changed, first["new"].as_u64().unwrap());
 
     // A restore to another place reproduces everything.
