@@ -125,7 +125,7 @@ impl Attempt<'_> {
     async fn clear_leftovers(&mut self, backups: &Backups<'_>, parts: &[OpenPart<'_>]) -> Result<(), FileError> {
         let session = self.session;
         let plan = &mut self.recovery.plan;
-        let readers = &Vec::from_iter(parts.iter().map(|part| &part.source.reader));
+        let sources = &Vec::from_iter(parts.iter().map(|part| &part.source));
         let mut tally = LeftoverTally::default();
         let mut is_judged = true;
         for OpenPart { number, source, .. } in parts {
@@ -134,7 +134,7 @@ impl Attempt<'_> {
                 let cleared = async {
                     let found = backups.of(earlier).zip(backups.gaps_since(earlier, part).await?);
                     let Some(((older, _), gaps)) = &found else { return Ok(false) };
-                    Leftovers { session, source, readers, older, gaps }.clear(&mut tally).await.map(|()| true)
+                    Leftovers { session, source, sources, older, gaps }.clear(&mut tally).await.map(|()| true)
                 };
                 is_judged &= cleared.await.or_else(|why| if is_loss(&why) { Ok(false) } else { Err(why) })?;
             }

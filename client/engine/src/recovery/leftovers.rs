@@ -39,7 +39,7 @@ pub(super) struct Leftovers<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a PartSource<'a>,
     /// Those of all parts of the plan.
-    pub(super) readers: &'a [&'a Reader],
+    pub(super) sources: &'a [&'a PartSource<'a>],
     /// The backup that came first, and the gaps of the one that has followed.
     pub(super) older: &'a Reader,
     pub(super) gaps: &'a Gaps,
@@ -98,8 +98,9 @@ impl Leftovers<'_> {
     }
 
     async fn was_deleted(&self, key: &Bytes) -> Result<bool, SessionError> {
-        for reader in self.readers {
-            if reader.get(key).await?.is_some() {
+        // An older backup that brings only some other folder has this one too.
+        for source in self.sources.iter().filter(|it| key.starts_with(&it.root.0) && !it.skips(key)) {
+            if source.reader.get(key).await?.is_some() {
                 return Ok(false);
             }
         }
