@@ -132,7 +132,8 @@ pub(in crate::session) async fn update(
     let update = Update { session, copy, progress };
     let first = Box::pin(follow(&update, options)).await;
     let may_help = match &first {
-        Ok(done) => done.lost > 0 && done.leftovers > 0,
+        // The nodes take no stripe back whose device is revoked, so its chunks need new stripes.
+        Ok(done) => (done.lost > 0 && done.leftovers > 0) || done.not_taken > 0,
         Err(why) => matches!(why, UpdateError::Session(why) if is_loss(why)),
     };
     if !may_help || session.cluster().is_folders() || session.may_remove().is_err() {

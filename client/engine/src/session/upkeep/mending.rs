@@ -4,7 +4,7 @@
 //! copies, and stores lost tree nodes and lists again from the catalog. Like a repack it changes only places, so all
 //! ids, authors and times stay. It gives nothing up: a chunk without a copy keeps its pointer, as a disk may come back.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 
 use futures_util::future::{BoxFuture, join_all};
@@ -110,17 +110,24 @@ impl CopySearch {
     }
 }
 
+/// The trees of a copy's states, and the stripes that the copy has.
+#[derive(Default)]
+pub(super) struct CopiedData {
+    pub(super) trees: Trees,
+    pub(super) stripes: BTreeSet<StripeId>,
+}
+
 impl Writer {
     /// Mends all trees as far as it can, and commits that. Data that sleeping nodes may have is not lost, and stays.
     /// The nodes miss the lost stripes until the next prune.
     pub(crate) fn mend<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
-        self.mend_from(Vec::new(), progress)
+        self.mend_from(CopiedData::default(), progress)
     }
 
-    /// The same, and it also stores again the lost chunks that can be read by way of these `earlier` trees.
+    /// The same, and it also stores again the lost chunks that a copy has.
     pub(super) fn mend_from<'a>(
         &'a mut self,
-        earlier: Trees,
+        copied: CopiedData,
         progress: &'a Progress,
     ) -> BoxFuture<'a, Result<Mended, SessionError>> {
         Box::pin(async move {
@@ -142,7 +149,7 @@ impl Writer {
             self.upload.source = Source::Salvage;
             let linked = async {
                 let wanted = self.link_to_copies(&lost, &reader, trees, progress).await?;
-                self.store_again(wanted, &lost, &reader, earlier, progress).await
+                self.store_again(wanted, &lost, &reader, copied, progress).await
             }
             .await;
             self.upload.read_through_catalog();
@@ -192,24 +199,24 @@ impl Writer {
         }
     }
 
-    /// A sweep has condemned the stripes of `earlier` trees, so their chunks need new places.
+    /// The nodes would not keep a copy's stripes as they are, so their chunks need new places.
     async fn store_again(
         &mut self,
         mut wanted: HashSet<u64>,
         lost: &HashSet<StripeId>,
         reader: &Reader,
-        earlier: Trees,
+        copied: CopiedData,
         progress: &Progress,
     ) -> Result<(), SessionError> {
         let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
-        let mut all = Traversal::over(reader.keys(), earlier);
+        let mut all = Traversal::over(reader.keys(), copied.trees);
         let mut places = HashMap::new();
         loop {
             let met = if wanted.is_empty() { None } else { all.next(reader).await };
             let is_done = met.is_none();
             if let Some(Visit::Chunk(_, chunk)) = met
                 && wanted.contains(&id_prefix(&chunk.id))
-                && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
+                && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
             {
                 let id = chunk.id;
                 match self.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {

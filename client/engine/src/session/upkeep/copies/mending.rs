@@ -1,15 +1,16 @@
-//! Mends a vault from a copy's earlier states, which have the lost chunks in the stripes from before a prune or recode.
+//! Mends a vault with the chunks in a copy's stripes: those from before a prune or recode, and those that nodes refuse.
 
 use super::{PASS_DEADLINE, Update, UpdateError};
 use crate::session::Progress;
 use crate::session::read::fetch::Source;
 use crate::session::read::traversal::all_trees;
+use crate::session::upkeep::mending::CopiedData;
 
 impl Update<'_> {
     /// Returns the stored bytes that the vault has again.
     pub(super) async fn mend_vault(&self) -> Result<u64, UpdateError> {
         let session = self.session;
-        let mut states = self.on_disk(PASS_DEADLINE, |copy| Ok(copy.states())).await?;
+        let (mut states, stripes) = self.on_disk(PASS_DEADLINE, |copy| Ok((copy.states(), copy.stripes()?))).await?;
         states.dedup_by(|later, earlier| later.heads == earlier.heads);
         let mut trees = Vec::new();
         for saved in states.into_iter().rev() {
@@ -22,6 +23,6 @@ impl Update<'_> {
         if trees.is_empty() {
             return Ok(0);
         }
-        Ok(session.writer().await?.mend_from(trees, &Progress::default()).await?.bytes)
+        Ok(session.writer().await?.mend_from(CopiedData { trees, stripes }, &Progress::default()).await?.bytes)
     }
 }
