@@ -235,6 +235,17 @@ impl<'a> Rechecks<'a> {
         finding
     }
 
+    /// A file is about to be stored again, as the club has lost its `old` bytes. A copy may still have those.
+    pub(super) async fn examine_lost(&self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
+        if Attributes::doubt(old).is_some() || self.is_costly(found) {
+            return Finding::Nothing;
+        }
+        match self.compare(parent, found, old, 0, Duration::MAX).await {
+            Some(Compared::Differs { .. }) => Finding::Altered,
+            _ => Finding::Nothing,
+        }
+    }
+
     fn had_rested(&self, old: &Entry) -> bool {
         !u64::try_from(old.mtime_ns / 1_000_000)
             .is_ok_and(|ms| self.record.unrested_ms.iter().any(|span| span.contains(&ms)))

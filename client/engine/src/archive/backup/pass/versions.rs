@@ -40,7 +40,11 @@ impl Pass<'_> {
         };
         let last = other.as_ref().map(|(reader, entry)| (reader, entry)).or(old.map(|old| (parent, old)));
         let Some((reader, stored)) = last else { return ContentSource::Undecided };
-        let finding = self.rechecks.examine(reader, found, stored).await;
+        let finding = if looks_same(stored, found) && writer.has_lost(stored).await {
+            Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
+        } else {
+            self.rechecks.examine(reader, found, stored).await
+        };
         let altered_ns = match finding {
             Finding::Altered => Some(found.metadata.mtime_ns()),
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
@@ -50,7 +54,7 @@ impl Pass<'_> {
         match finding {
             Finding::Nothing => ContentSource::Undecided,
             Finding::Same => ContentSource::Stored(stored.clone()),
-            Finding::Damaged if !writer.has_lost(stored).await && self.keeps_sound_version(found) => {
+            Finding::Damaged if self.keeps_sound_version(found) => {
                 self.steps.extend(other.map(|(_, entry)| Step::Done(found.key.clone().into(), Some(entry))));
                 ContentSource::SoundVersion
             }
