@@ -194,7 +194,7 @@ fn tell(screen: &Screen, computer: &Computer, choices: &Choices) -> std::io::Res
     screen.remark(match (computer.backed_up_ms, open.is_empty()) {
         (None, _) => "This computer has no backup yet.".into(),
         (Some(ms), true) => format!("The backup of {} has no open gap.", human::date(ms)),
-        (Some(_), false) => "To do without something for good: potluck gaps --accept PATH".into(),
+        (Some(_), false) => "To accept a gap: potluck gaps --accept PATH".into(),
     })
 }
 
