@@ -313,12 +313,27 @@ test("a copy is set up on the page, and the agent fills it", async () => {
   await page.locator("#copy-disk").selectOption("Another place");
   await page.getByLabel("A new folder there").fill(at("second/Potluck"));
   await press(button("Keep a copy there"));
+  await says(page, "copies-said", "same drive");
   await eventually(() => says(page, "copies", /Updated just now/));
   await inspect(page, "my-copy", "light", "dark-phone");
   assert.match(potluck("ls", "-R", "--snapshot", "latest", "--from", "second/Potluck", "--words", "sheet"), /Scans\/one/);
   await press(button("Stop updating"));
   await press(page.locator("#agree"));
   await says(page, "copies-said", "left alone");
+  await page.goto(papers);
+});
+
+test("a folder that is left out as a cache is listed, and can be kept", async () => {
+  const papers = page.url();
+  write("Papers/Project/plan.txt", "my own");
+  write("Papers/Project/CACHEDIR.TAG", "Signature: 8a477f597d28d172789f06886806bc55");
+  await eventually(() => potluck("run", "keys/default/nightly.toml"));
+  await press(tab("Overview"));
+  await page.reload();
+  await press(page.locator("#omitted-part summary"));
+  await says(page, "omitted", "Papers/Project");
+  await press(button("Back it up too"));
+  await eventually(() => assert.match(potluck("ls", "-R", "--snapshot", "latest"), /Project\/plan/));
   await page.goto(papers);
 });
 
