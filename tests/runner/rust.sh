@@ -5,7 +5,7 @@
 TEST_PROGRAMS=$RUN/programs.tsv
 
 # The ignored tests that no step runs: those of tests/soak, and one that writes the fuzzer's seeds.
-NEVER=(--exact --skip={fresh_lives,fresh_years,fresh_clubs,tests::make_seeds})
+NEVER=(--exact --skip={fresh_lives,fresh_years,fresh_clubs,fresh_sequences,tests::make_seeds})
 
 # The test that passes where FUSE works, whatever Potluck does.
 FUSE_PROBE=this_machine_can_mount

@@ -6,6 +6,7 @@
 
 mod acts;
 mod audit;
+mod chronicle;
 pub mod club;
 pub mod copies;
 mod desk;
@@ -17,6 +18,7 @@ mod oracle;
 mod processes;
 mod report;
 pub mod script;
+pub mod sequences;
 mod shrink;
 mod theft;
 pub mod year;
@@ -31,13 +33,13 @@ use std::{panic, thread};
 
 use anyhow::Context;
 use potluck::cli::Exit;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::task::{Id, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
 use self::acts::Deed;
+pub use self::chronicle::{Chronicle, LifeSeed};
 use self::machines::Machines;
 use self::members::Member;
 use self::oracle::{Answer, Asker, Oracle};
@@ -45,7 +47,7 @@ use self::processes::{Device, Processes, field};
 pub use self::report::{Fault, Report, Tally};
 use self::script::{Blow, Event, Script, Whom};
 pub use self::shrink::shrink;
-use crate::sim::{self, NetConfig, Network, seed_of};
+use crate::sim::{self, NetConfig, Network};
 use crate::turn::Turn;
 
 /// The time without an event after which answers must be exact.
@@ -107,28 +109,39 @@ struct Life {
 ///
 /// If the folder for the members' files cannot be made.
 pub fn live(script: &Script) -> std::io::Result<Report> {
-    let _turn = Turn::take(&format!("life-{}", script.seed))?;
-    let files = empty_folder(script.seed)?;
+    let lived = simulate("life", script.seed, LONGEST, |network, files| Life::live(network, script, files))?;
+    let panic = Fault { kind: "a panic", step: 0, text: "see its message".into() };
+    Ok(lived.unwrap_or_else(|| Report { faults: vec![panic], ..Report::default() }))
+}
+
+/// Runs a life of some `kind`, and gives it a folder for its files. `None` if any of its tasks has panicked.
+fn simulate<T: Send, F: Future<Output = T>>(
+    kind: &str,
+    seed: u64,
+    longest: Duration,
+    live: impl FnOnce(Network, PathBuf) -> F + Send,
+) -> std::io::Result<Option<T>> {
+    let name = format!("{kind}-{seed}");
+    let _turn = Turn::take(&name)?;
+    let files = empty_folder(&name)?;
     count_panics();
-    let life = |network| async { LocalSet::new().run_until(Life::live(network, script, files.clone())).await };
-    let run = || (sim::run(script.seed, NetConfig::homes(), LONGEST, life), PANICS.get());
+    let life = |network| async { LocalSet::new().run_until(live(network, files.clone())).await };
+    let run = || Some(sim::run(seed, NetConfig::homes(), longest, life)).filter(|_| PANICS.get() == 0);
     let lived =
         thread::scope(|scope| thread::Builder::new().stack_size(STACK).spawn_scoped(scope, run).map(|it| it.join()))?;
     fs::remove_dir_all(&files)?;
-    let (mut report, panics) = lived.unwrap_or((Report::default(), 1));
-    report.faults.extend((panics > 0).then(|| Fault { kind: "a panic", step: 0, text: "see its message".into() }));
-    Ok(report)
+    Ok(lived.ok().flatten())
 }
 
 /// The folder for a life's files. Snapshots record its path, so that is the same in every run and for every user.
-fn empty_folder(seed: u64) -> std::io::Result<PathBuf> {
+fn empty_folder(name: &str) -> std::io::Result<PathBuf> {
     let renew = |path: String| {
         if fs::exists(&path)? {
             fs::remove_dir_all(&path)?;
         }
         fs::create_dir(&path).map(|()| PathBuf::from(path))
     };
-    let usual = format!("/tmp/potluck-life-{seed}");
+    let usual = format!("/tmp/potluck-{name}");
     renew(usual.clone()).or_else(|error| {
         // An interrupted run of another user has left it.
         eprintln!("{usual} cannot be emptied ({error}). This life may differ from other runs of its seed.");
@@ -166,7 +179,7 @@ impl Life {
     }
 
     async fn follow(&mut self, script: &Script) -> anyhow::Result<()> {
-        let rng = |number: usize| StdRng::from_seed(seed_of(script.seed, 4_000_000 + number as u64));
+        let rng = |number| LifeSeed::whole(script.seed).rng(number);
         for step in &script.steps {
             if step.when_idle {
                 self.until_idle().await?;

@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use potluck_proto::sync::Mutex;
 use potluck_tests::life::script::Script;
-use potluck_tests::life::{self, Report, Tally};
+use potluck_tests::life::sequences::SequenceEvent;
+use potluck_tests::life::{self, Chronicle, LifeSeed, Report, Tally};
 use potluck_tests::sim;
 
 #[global_allocator]
@@ -18,22 +19,30 @@ fn given(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// A seed's script, or the steps of it that `POTLUCK_LIFE_STEPS` lists.
-fn script(seed: u64) -> Script {
+/// The steps that `POTLUCK_LIFE_STEPS` lists.
+fn given_steps() -> Option<Vec<usize>> {
+    let list = std::env::var("POTLUCK_LIFE_STEPS").ok()?;
+    Some(list.split_terminator(',').map(|number| number.parse().unwrap()).collect())
+}
+
+fn script(seed: u64, steps: Option<&[usize]>) -> Script {
     let mut script = Script::draw(seed);
-    if let Ok(list) = std::env::var("POTLUCK_LIFE_STEPS") {
-        let kept: Vec<usize> = list.split(',').map(|number| number.parse().unwrap()).collect();
-        script.steps.retain(|step| kept.contains(&step.number));
-    }
+    script.steps.retain(|step| steps.is_none_or(|steps| steps.contains(&step.number)));
     script
+}
+
+fn print_command(soak: &str, seed: u64, steps: &[usize]) {
+    let steps = Vec::from_iter(steps.iter().map(usize::to_string)).join(",");
+    println!("\nPOTLUCK_SIM_SEED={seed} POTLUCK_LIFE_STEPS={steps} tests/soak {soak} 1");
 }
 
 /// Prints the shortest list of events that shows a fault of this kind, and how to run it.
 fn shrink(seed: u64, kind: &str, tries: usize) {
     let fault = |script: &Script| life::live(script).unwrap().faults.into_iter().find(|fault| fault.kind == kind);
-    let short = life::shrink(script(seed), tries, |script| fault(script).is_some());
-    let numbers: Vec<String> = short.steps.iter().map(|step| step.number.to_string()).collect();
-    println!("\nPOTLUCK_SIM_SEED={seed} POTLUCK_LIFE_STEPS={} tests/soak life 1", numbers.join(","));
+    let all = script(seed, given_steps().as_deref()).steps.iter().map(|step| step.number).collect();
+    let steps = life::shrink(all, tries, |steps| fault(&script(seed, Some(steps))).is_some());
+    print_command("life", seed, &steps);
+    let short = script(seed, Some(&steps));
     for step in &short.steps {
         let after = if step.when_idle { "all commands end" } else { "the last event" };
         println!("  {:3}  {:6.1?} after {after}: {:?}", step.number, step.pause, step.event);
@@ -54,7 +63,8 @@ fn fresh_lives() {
                 for seed in
                     std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
                 {
-                    let (began, report) = (Instant::now(), life::live(&script(seed)).unwrap());
+                    let (began, report) =
+                        (Instant::now(), life::live(&script(seed, given_steps().as_deref())).unwrap());
                     let faults: String = report.faults.iter().map(|fault| format!("\n  {fault}")).collect();
                     println!(
                         "seed {seed}: {:.1?}, {} of {} exact{faults}",
@@ -145,8 +155,8 @@ fn without_a_person_backups_stay_bounded_and_each_stop_is_told() {
 #[test]
 #[ignore = "slow"]
 fn each_file_comes_back_or_its_member_is_told() {
-    let year = life::household::live(sim::seed(1), 45, true).unwrap();
-    assert_eq!(year.faults, BTreeMap::new(), "{:?}", year.notices);
+    let year = life::household::live(&LifeSeed::whole(sim::seed(1)), 45, true).unwrap();
+    assert_eq!(year.chronicle.faults, BTreeMap::new(), "{:?}", year.notices);
     assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
     assert!(year.moved > 50 && year.remedied.contains("stopped"), "{year:?}");
 }
@@ -163,8 +173,9 @@ fn a_copy_always_restores_its_last_complete_state() {
 #[ignore = "tests/soak years runs it"]
 fn fresh_years() {
     let days = given("POTLUCK_DAYS").unwrap_or(365) as u32;
-    fresh_seeds(|seed| {
-        let year = life::household::live(seed, days, seed % 10 != 0).unwrap();
+    // Years in one process would share SQLite's random numbers, and not repeat.
+    fresh_seeds("years", 1, |seed| {
+        let year = life::household::live(seed, days, seed.seed % 10 != 0).unwrap();
         let summary = format!(
             "{} notices, {:?} judged, without room for {} days\n  remedied: {:?}; not tried: {:?}",
             year.notices.len(),
@@ -173,7 +184,7 @@ fn fresh_years() {
             year.remedied,
             year.untried
         );
-        (summary, year.faults)
+        (summary, year.chronicle)
     });
 }
 
@@ -181,8 +192,8 @@ fn fresh_years() {
 #[ignore = "slow"]
 fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     for (seed, most) in [(sim::seed(1) * 10, 4), (sim::seed(1), 5)] {
-        let club = life::club::live(seed, most).unwrap();
-        assert_eq!(club.faults, BTreeMap::new(), "{:?}", club.story);
+        let club = life::club::live(&LifeSeed::whole(seed), most).unwrap();
+        assert_eq!(club.chronicle.faults, BTreeMap::new(), "{:?}", club.chronicle.events);
         assert!(club.rooms_compared > 10 && club.files_compared > 20 && club.founder_recodes < 2.2, "{club:?}");
         assert!(club.remedies.contains("end-vault"), "{club:?}");
     }
@@ -192,39 +203,126 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
 #[test]
 #[ignore = "tests/soak clubs runs it"]
 fn fresh_clubs() {
-    fresh_seeds(|seed| {
+    fresh_seeds("clubs", threads(), |seed| {
         let club = life::club::live(seed, given("POTLUCK_MEMBERS").unwrap_or(8) as usize).unwrap();
         let summary = format!(
             "the founder uploads {:.2} times again; remedies: {:?}\n  {}",
             club.founder_recodes,
             club.remedies,
-            club.story.join("; ")
+            Vec::from_iter(club.chronicle.events.values().cloned()).join("; ")
         );
-        (summary, club.faults)
+        (summary, club.chronicle)
     });
 }
 
-/// Runs lives on all cores, and prints the summary and the faults of each.
-fn fresh_seeds(live: impl Fn(u64) -> (String, BTreeMap<&'static str, (u32, String)>) + Sync) {
+#[test]
+#[ignore = "slow"]
+fn no_sequence_gives_up_a_sound_version() {
+    let report = life::sequences::live(&LifeSeed::whole(sim::seed(3))).unwrap();
+    assert_eq!(report.chronicle.faults, BTreeMap::new(), "{:?}", report.chronicle.events);
+    assert!(report.compared > 100 && report.yeses > 0, "{report:?}");
+}
+
+/// Lives a shrunk sequence. Its events are named too, as another way of drawing would give others.
+fn shrunk_sequence(seed: u64, events: &[(usize, &str)]) {
+    let steps = Some(events.iter().map(|(step, _)| *step).collect());
+    let chronicle = life::sequences::live(&LifeSeed { seed, steps }).unwrap().chronicle;
+    assert_eq!(chronicle.faults, BTreeMap::new());
+    assert!(events.iter().all(|(step, name)| chronicle.events[step].starts_with(name)), "{chronicle:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_handover_moves_a_file_also_after_a_change_of_folders() {
+    shrunk_sequence(12, &[(2, "Folders"), (3, "Night"), (8, "Handover")]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_copy_gives_back_what_a_revoked_computer_had_stored() {
+    shrunk_sequence(7, &[(4, "Theft"), (9, "Copy"), (22, "Loss"), (23, "Theft")]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn rot_is_told_if_it_takes_the_place_of_lost_data() {
+    shrunk_sequence(21, &[(4, "Rot"), (21, "Loss"), (22, "Night")]);
+}
+
+/// Each run has a process of its own, as a soak's has.
+#[test]
+#[cfg(tokio_unstable)]
+#[ignore = "slow"]
+fn the_same_seed_gives_the_same_year_and_the_same_club() {
+    for soak in ["fresh_years", "fresh_clubs"] {
+        let [first, second] = [(); 2].map(|()| {
+            let output = std::process::Command::new(std::env::current_exe().unwrap())
+                .args(["--ignored", "--nocapture", soak])
+                .envs([("POTLUCK_SIM_SEED", "2"), ("POTLUCK_DAYS", "5"), ("POTLUCK_LIFE_STEPS", "1")])
+                .output();
+            let text = String::from_utf8(output.unwrap().stdout).unwrap();
+            text.split(", ").find(|part| part.starts_with("trace ")).expect(&text).to_owned()
+        });
+        assert_eq!(first, second, "{soak}");
+    }
+}
+
+/// Lives `POTLUCK_LIVES` sequences from `POTLUCK_SIM_SEED` on, and prints how many have had each pair of events.
+#[test]
+#[ignore = "tests/soak sequences runs it"]
+fn fresh_sequences() {
+    let pairs = Mutex::new(Vec::new());
+    fresh_seeds("sequences", threads(), |seed| {
+        let report = life::sequences::live(seed).unwrap();
+        pairs.lock().extend(report.pairs);
+        let summary = format!(
+            "{} files compared, {} backups thinned, {} times Yes",
+            report.compared, report.thinned, report.yeses
+        );
+        (summary, report.chronicle)
+    });
+    let pairs = pairs.lock();
+    let events = SequenceEvent::PAIRED;
+    println!("\nfirst \\ then {}", events.map(|event| format!("{:>6.6}", format!("{event:?}"))).join(" "));
+    for first in events {
+        let counts = events.map(|then| format!("{:6}", pairs.iter().filter(|pair| **pair == [first, then]).count()));
+        println!("{:12} {}", format!("{first:?}"), counts.join(" "));
+    }
+    println!("{} of {} ordered pairs have run", BTreeSet::from_iter(pairs.iter()).len(), events.len().pow(2));
+}
+
+/// Runs the lives of a `soak`, prints the summary and the faults of each, and shrinks the first failure of each kind.
+fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Chronicle) + Sync) {
     let first = sim::seed(1);
     let seeds = Mutex::new(first..first + given("POTLUCK_LIVES").unwrap_or(1));
-    let failed = Mutex::new(Vec::new());
+    let failures = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
-        for _ in 0..threads() {
+        for _ in 0..threads {
             scope.spawn(|| {
                 for seed in std::iter::from_fn(|| seeds.lock().next()) {
                     let began = Instant::now();
-                    let (summary, faults) = live(seed);
-                    let lines = faults
-                        .iter()
-                        .map(|(kind, (count, first))| format!("\n  FAULT: {kind}, {count} times; {first}"));
-                    println!("seed {seed}: {:.1?}, {summary}{}", began.elapsed(), String::from_iter(lines));
-                    failed.lock().extend((!faults.is_empty()).then_some(seed));
+                    let (mut summary, Chronicle { events, faults, trace }) =
+                        live(&LifeSeed { seed, steps: given_steps() });
+                    for (kind, (count, first)) in faults {
+                        summary += &format!("\n  FAULT: {kind}, {count} times; {first}\n    {events:?}");
+                        failures.lock().entry(kind).or_insert((seed, Vec::from_iter(events.keys().copied())));
+                    }
+                    println!("seed {seed}: {:.1?}, trace {:.8}, {summary}", began.elapsed(), trace.to_string());
                 }
             });
         }
     });
-    assert_eq!(*failed.lock(), [0; 0]);
+    let failures = failures.lock();
+    let tries = given("POTLUCK_LIFE_TRIES").unwrap_or(60) as usize;
+    for (kind, (seed, steps)) in failures.iter().filter(|_| tries > 0) {
+        let chronicle = |steps: &[usize]| live(&LifeSeed { seed: *seed, steps: Some(steps.into()) }).1;
+        let steps = life::shrink(steps.clone(), tries, |steps| chronicle(steps).faults.contains_key(kind));
+        print_command(soak, *seed, &steps);
+        let short = chronicle(&steps);
+        short.events.iter().for_each(|(step, what)| println!("  {step:3}  {what}"));
+        println!("  {kind}: {}", short.faults.get(kind).expect("a seed repeats").1);
+    }
+    assert!(failures.is_empty(), "{:?}", failures.keys());
 }
 
 fn threads() -> u64 {

@@ -12,15 +12,15 @@ mod changes;
 mod forecast;
 mod members;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
 use self::members::Friend;
 use super::desk::{self, DAY, Desk};
-use crate::sim::Network;
+use super::{Chronicle, LifeSeed};
 
 const MB: u64 = 1_000_000;
 
@@ -36,10 +36,8 @@ const DAYS: u32 = 3000;
 /// What a club's life has shown.
 #[derive(Debug, Default)]
 pub struct ClubReport {
-    /// Each kind of fault, with its number and the first example.
-    pub faults: BTreeMap<&'static str, (u32, String)>,
     /// Each change, with the scheme after it.
-    pub story: Vec<String>,
+    pub chronicle: Chronicle,
     /// The remedies that were carried out.
     pub remedies: BTreeSet<String>,
     /// How many members' rooms were compared with a forecast.
@@ -56,29 +54,34 @@ struct ClubLife {
     friends: Vec<Friend>,
     /// All disks are equal, the founder adds hardly anything, and no machine dies while the club grows.
     is_plain: bool,
+    seed: LifeSeed,
+    step: usize,
     rng: StdRng,
     report: ClubReport,
 }
 
 /// Lives a club that grows to `most` members. That of each tenth seed has equal disks.
-pub fn live(seed: u64, most: usize) -> anyhow::Result<ClubReport> {
-    desk::simulate(seed, DAYS, move |network| async move {
+pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
+    desk::simulate("club", seed.seed, DAYS, async |network, top| {
         potluck_proto::ring::MODEL_SCALE.set(SCALE);
-        let mut life = ClubLife::found(network, seed).await?;
+        let mut life = ClubLife::found(Desk::set_up(network, top, seed.seed, 1, "30d").await?, seed).await?;
         if let Err(error) = life.grow_and_shrink(most).await {
             life.fault("the life cannot go on", format!("{error:#}"));
         }
+        life.report.chronicle.trace = life.desk.cluster.network.trace();
         Ok(life.report)
     })
 }
 
 impl ClubLife {
-    async fn found(network: Network, seed: u64) -> anyhow::Result<Self> {
+    async fn found(desk: Desk, seed: &LifeSeed) -> anyhow::Result<Self> {
         let mut life = Self {
-            desk: Desk::set_up(network, seed, 1, "30d").await?,
+            desk,
             friends: Vec::new(),
-            is_plain: seed.is_multiple_of(10),
-            rng: StdRng::seed_from_u64(seed),
+            is_plain: seed.seed.is_multiple_of(10),
+            seed: seed.clone(),
+            step: 0,
+            rng: seed.rng(0),
             report: ClubReport::default(),
         };
         let capacity = life.draw_disk();
@@ -91,21 +94,25 @@ impl ClubLife {
     }
 
     async fn grow_and_shrink(&mut self, most: usize) -> anyhow::Result<()> {
-        while self.friends.len() < most {
-            self.join().await?;
-            self.fill_half_of_each_share().await?;
+        let founder_leaves_among = self.rng.random_range(4..=most);
+        for _ in 1..most {
+            if self.takes_next_step() {
+                self.join().await?;
+                self.fill_half_of_each_share().await?;
+            }
             if !self.is_plain {
                 self.perhaps_an_accident().await?;
             }
         }
         self.report.founder_recodes = self.friends[0].recoded as f64 / self.friends[0].bytes as f64;
-        let founder_leaves_among = self.rng.random_range(4..=most);
-        while self.friends.len() > 3 {
-            let other = self.rng.random_range(1..self.friends.len());
-            match self.rng.random_range(0..3) {
-                _ if self.friends.len() == founder_leaves_among => self.leave(0).await?,
-                0 if self.bears_a_loss().await? => self.vanish(other).await?,
-                _ => self.leave(other).await?,
+        for among in (4..=most).rev() {
+            if self.takes_next_step() && self.friends.len() > 3 {
+                let other = self.rng.random_range(1..self.friends.len());
+                match self.rng.random_range(0..3) {
+                    _ if among == founder_leaves_among => self.leave(0).await?,
+                    0 if self.bears_a_loss().await? => self.vanish(other).await?,
+                    _ => self.leave(other).await?,
+                }
             }
             self.perhaps_an_accident().await?;
         }
@@ -115,7 +122,16 @@ impl ClubLife {
         Ok(())
     }
 
+    fn takes_next_step(&mut self) -> bool {
+        self.step += 1;
+        self.rng = self.seed.rng(self.step);
+        self.seed.has(self.step)
+    }
+
     async fn perhaps_an_accident(&mut self) -> anyhow::Result<()> {
+        if !self.takes_next_step() {
+            return Ok(());
+        }
         let at = self.rng.random_range(0..self.friends.len());
         match self.rng.random_range(0..10) {
             0 | 1 if self.bears_a_loss().await? => self.die_and_replace(at).await,
@@ -130,9 +146,7 @@ impl ClubLife {
     }
 
     fn fault(&mut self, kind: &'static str, example: String) {
-        tracing::info!(kind, example);
-        let change = self.report.story.len();
-        self.report.faults.entry(kind).or_insert_with(|| (0, format!("change {change}: {example}"))).0 += 1;
+        self.report.chronicle.fault(kind, example);
     }
 
     /// Lets the nodes run until no shard has moved for a while.

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::desk::{self, DAY, Desk};
+use super::desk::{self, DAY, Desk, write_dated};
 use super::members::text;
 use super::processes::field;
 use crate::sim::Network;
@@ -33,7 +33,7 @@ pub struct Seen {
 
 /// Lives so many days.
 pub fn live(seed: u64, days: u32) -> anyhow::Result<Seen> {
-    desk::simulate(seed, days, move |network| weeks(network, seed, days))
+    desk::simulate("copies", seed, days, |network, top| weeks(network, top, seed, days))
 }
 
 fn files_in(folder: &Path) -> std::io::Result<Files> {
@@ -49,9 +49,9 @@ async fn restored(desk: &mut Desk, more: &[&str]) -> anyhow::Result<Files> {
     Ok(fs::remove_dir_all(target).map(|()| files)?)
 }
 
-async fn weeks(network: Network, seed: u64, days: u32) -> anyhow::Result<Seen> {
+async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Seen> {
     let (mut desk, mut rng) =
-        (Desk::set_up(network, seed, 3, &format!("{DELAY_DAYS}d")).await?, StdRng::seed_from_u64(seed));
+        (Desk::set_up(network, top, seed, 3, &format!("{DELAY_DAYS}d")).await?, StdRng::seed_from_u64(seed));
     let [home, copy, drawer] = ["home", "copy", "drawer"].map(|name| desk.top.join(name));
     fs::create_dir(&home)?;
     // Each state of the copy: its day, a time at which it was the last, and its files.
@@ -59,7 +59,7 @@ async fn weeks(network: Network, seed: u64, days: u32) -> anyhow::Result<Seen> {
     for day in 0..days {
         tokio::time::sleep(Duration::from_secs(20)).await;
         let size = if rng.random_ratio(1, 4) { 1_200_000 } else { 80_000 };
-        fs::write(home.join(day.to_string()), noise(rng.random(), size))?;
+        write_dated(&home.join(day.to_string()), &noise(rng.random(), size), day.into())?;
         day.checked_sub(2).map(|old| fs::remove_file(home.join(old.to_string()))).transpose()?;
         let is_away = day > 0 && rng.random_ratio(1, 3);
         is_away.then(|| fs::rename(&copy, &drawer)).transpose()?;

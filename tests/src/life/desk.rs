@@ -1,7 +1,7 @@
 //! A locked machine with an agent, in a simulated cluster. It runs the agent's own commands when they are due.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -10,12 +10,12 @@ use potluck::cli::Exit;
 use potluck::session::{Home, VaultFolder};
 use potluck_engine::agent::{AgentFile, Circumstances, Journal, Next, Settings, Told};
 use potluck_proto::notice::Notice;
-use tokio::task::LocalSet;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
 use super::members::text;
 use super::processes::{Device, Processes};
 use crate::cluster::{SimCluster, quick};
-use crate::sim::{self, NetConfig, Network};
+use crate::sim::Network;
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
@@ -38,27 +38,54 @@ pub(super) struct Desk {
     pub(super) top: PathBuf,
 }
 
-/// Runs a life of so many days.
-pub(super) fn simulate<T: Send + 'static, F: Future<Output = anyhow::Result<T>>>(
+/// Runs a life of so many days, and gives it the folder for its files.
+pub(super) fn simulate<T: Send, F: Future<Output = anyhow::Result<T>>>(
+    kind: &str,
     seed: u64,
     days: u32,
-    live: impl FnOnce(Network) -> F + Send + 'static,
+    live: impl FnOnce(Network, PathBuf) -> F + Send,
 ) -> anyhow::Result<T> {
-    let life = move |network| async move { LocalSet::new().run_until(live(network)).await };
-    let run = move || sim::run(seed, NetConfig::homes(), DAY * (days + days / 30 + 1), life);
-    std::thread::Builder::new().stack_size(super::STACK).spawn(run)?.join().ok().context("the life has panicked")?
+    super::simulate(kind, seed, DAY * (days + days / 30 + 1), live)?.context("the life has panicked")?
+}
+
+/// Writes a file with a time in `seconds` since 1970. The real time would differ from run to run.
+pub(super) fn write_dated(path: &Path, bytes: &[u8], seconds: u64) -> std::io::Result<()> {
+    path.parent().map(fs::create_dir_all).transpose()?;
+    fs::write(path, bytes)?;
+    set_date(path, seconds)
+}
+
+/// It does not open the file, as closing it would release a database's locks.
+pub(super) fn set_date(path: &Path, seconds: u64) -> std::io::Result<()> {
+    let time = Timespec { tv_sec: seconds.cast_signed(), tv_nsec: 0 };
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Backups record this path, so it is the same in each run. It leads into `TMPDIR`, where a sync may cost less.
+fn folder_for_keys(cluster: &SimCluster, top: &Path, host: &str) -> anyhow::Result<PathBuf> {
+    let link = top.join(format!("keys-{host}"));
+    std::os::unix::fs::symlink(cluster.new_folder()?, &link)?;
+    Ok(link)
 }
 
 impl Desk {
     /// Founds a cluster of so many machines, and a vault whose nodes wait for `delay` before they delete.
-    pub(super) async fn set_up(network: Network, seed: u64, machines: usize, delay: &str) -> anyhow::Result<Self> {
+    pub(super) async fn set_up(
+        network: Network,
+        top: PathBuf,
+        seed: u64,
+        machines: usize,
+        delay: &str,
+    ) -> anyhow::Result<Self> {
         let usual =
             potluck_node::config::Settings { http: quick().http, capacity: quick().capacity, ..Default::default() };
         let mut cluster = SimCluster::found(network, seed, usual).await?;
         cluster.grow(machines, machines).await?;
         cluster.settled(Duration::from_secs(120)).await?;
-        let (top, token) = (cluster.new_folder()?, cluster.invite(true).await?.to_string());
-        let device = Device { host: "desk".into(), ip: cluster.new_ip(), home: top.join("keys") };
+        let token = cluster.invite(true).await?.to_string();
+        let device =
+            Device { host: "desk".into(), ip: cluster.new_ip(), home: folder_for_keys(&cluster, &top, "desk")? };
         let (vault, sheet) = (Home::at(device.home.clone()).vault("default")?, text(&top.join("sheet")));
         let mut desk = Self { cluster, processes: Processes::new(seed), device, vault, top };
         desk.create_vault(&token, &sheet).await?;
@@ -70,7 +97,20 @@ impl Desk {
     pub(super) async fn create_vault(&mut self, token: &str, sheet: &str) -> anyhow::Result<()> {
         self.run(&["vault", "create", token, "--no-passphrase", "--sheet", sheet]).await?;
         self.run(&["vault", "lock", "--words", sheet]).await?;
-        Ok(fs::write(self.vault.path().join("agent.toml"), SETTINGS)?)
+        Ok(self.set_agent_up()?)
+    }
+
+    pub(super) fn set_agent_up(&self) -> std::io::Result<()> {
+        fs::write(self.vault.path().join("agent.toml"), SETTINGS)
+    }
+
+    /// Begins to recover the computer called `lost`. The agent's next run fetches the files.
+    pub(super) async fn recover(&mut self, lost: &str, target: &Path, flags: &[&str]) -> anyhow::Result<()> {
+        let recover = ["recover", "--yes", "--no-service", "--sheet", &self.sheet(), "--target", &text(target)];
+        let exit = self.attempt(&[&recover[..], &["--computer", lost], flags].concat()).await?;
+        // The command ends where it would watch the agent, whose part the desk plays.
+        ensure!(exit.err.contains("the agent has stopped"), "{exit:?}");
+        Ok(())
     }
 
     /// The computer on the desk.
@@ -85,8 +125,7 @@ impl Desk {
 
     /// A computer on which nothing is set up yet.
     pub(super) fn buy(&mut self, host: &str) -> anyhow::Result<Computer> {
-        let home = self.top.join(format!("keys-{host}"));
-        fs::create_dir(&home)?;
+        let home = folder_for_keys(&self.cluster, &self.top, host)?;
         // This marks a container. A set-up starts no agent there, which would be a real process.
         fs::write(home.join(".node.kept"), "")?;
         let vault = Home::at(home.clone()).vault("default")?;

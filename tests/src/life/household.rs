@@ -11,21 +11,21 @@ mod habits;
 mod judge;
 mod problems;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
 use potluck_engine::agent::{AgentFile, Journal, Outcome};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
 use self::computers::Laptop;
 use self::folder::{Folder, Trouble};
 use self::judge::Judge;
 use self::problems::Inbox;
 use super::desk::{self, DAY, Desk};
-use crate::sim::Network;
+use super::{Chronicle, LifeSeed};
 
 /// With two others, a device can tell that its own clock is wrong.
 const MACHINES: usize = 3;
@@ -38,8 +38,8 @@ const DAY_MS: i64 = DAY.as_millis() as i64;
 /// What a year has shown.
 #[derive(Debug, Default)]
 pub struct Household {
-    /// Each kind of fault, with the number of days that had it and the first example.
-    pub faults: BTreeMap<&'static str, (u32, String)>,
+    /// An event has the number of its day.
+    pub chronicle: Chronicle,
     /// The day and the cause of each notice.
     pub notices: Vec<(u32, String)>,
     /// How many files were compared after a restore, and how many vanished ones were looked for.
@@ -66,16 +66,54 @@ struct Member {
     day: u32,
 }
 
-/// Lives so many days. Without `has_trouble` the member only adds, edits and deletes a few files.
-pub fn live(seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
-    desk::simulate(seed, days, move |network| year(network, seed, days, has_trouble))
+#[derive(Debug)]
+enum Mishap {
+    Begins(Trouble),
+    ManyDeleted,
+    Scrambled,
+    PhotosMoved,
+    ListChanged,
+    HostRenamed,
+    ClockAhead { days: i64 },
+    SwitchedOff { days: u32 },
+    LidClosed { after_ms: u64 },
 }
 
-async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
-    let mut desk = Desk::set_up(network, seed, MACHINES, "30d").await?;
+impl Mishap {
+    /// About every fourth day has one.
+    fn draw(rng: &mut StdRng) -> Option<Self> {
+        Some(match rng.random_range(0..150) {
+            0 | 1 => Self::Begins(Trouble::Link),
+            2 | 3 => Self::Begins(Trouble::AbsentDisk),
+            4 | 5 => Self::Begins(Trouble::Download),
+            6 | 7 => Self::Begins(Trouble::RestlessFile),
+            8 => Self::Begins(Trouble::Films),
+            9..=11 => Self::ManyDeleted,
+            12 | 13 => Self::Scrambled,
+            14..=16 => Self::PhotosMoved,
+            17..=19 => Self::ListChanged,
+            20..=22 => Self::HostRenamed,
+            23..=25 => Self::ClockAhead { days: [-9000, -40, 100, 4000][rng.random_range(0..4)] },
+            26 | 27 => Self::SwitchedOff { days: rng.random_range(2..9) },
+            28..=33 => Self::LidClosed { after_ms: rng.random_range(1..1500) },
+            34 => Self::Begins(Trouble::Server),
+            35 | 36 => Self::Begins(Trouble::Rot),
+            _ => return None,
+        })
+    }
+}
+
+/// Lives so many days. Without `has_trouble` the member only adds, edits and deletes a few files.
+pub fn live(life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
+    desk::simulate("year", life.seed, days, async |network, top| {
+        year(Desk::set_up(network, top, life.seed, MACHINES, "30d").await?, life, days, has_trouble).await
+    })
+}
+
+async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
     desk.run(&["vault", "scheme", "1+1"]).await?;
     desk.cluster.set_quota(desk.vault.profile()?.vault, 2 * ROOM).await?;
-    let mut rng = StdRng::seed_from_u64(seed);
+    let mut rng = life.rng(0);
     let folder = Folder::fill(&desk.top, rng.random())?;
     let mut member =
         Member { desk, folder, judge: Judge::default(), inbox: Inbox::default(), laptop: None, rng, day: 0 };
@@ -86,11 +124,12 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
     for day in 0..days {
         tokio::time::sleep(Duration::from_secs(20)).await;
         member.day = day;
+        member.rng = life.rng(day as usize);
         member.judge.day = day;
         member.desk.processes.ahead_ms = 0;
         member.use_laptop(&laptop_days, has_trouble).await?;
-        let Member { desk, folder, rng, .. } = &mut member;
-        folder.begin_day(day)?;
+        let Member { desk, folder, judge, rng, .. } = &mut member;
+        folder.begin_day(day, rng.random())?;
         let changes_computer = day == replaced_on || day == lost_on;
         if changes_computer {
             off_until = day;
@@ -99,26 +138,21 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
         if day == lost_on && has_trouble {
             folder.scramble()?;
         }
-        let event = if has_trouble && day > 2 && !changes_computer { rng.random_range(0..150) } else { u32::MAX };
-        tracing::info!(day, event, troubles = ?folder.troubles);
+        let may_happen = has_trouble && day > 2 && !changes_computer && life.has(day as usize);
         let mut closes_after_ms = None;
-        match event {
-            0 | 1 => folder.begin(Trouble::Link)?,
-            2 | 3 => folder.begin(Trouble::AbsentDisk)?,
-            4 | 5 => folder.begin(Trouble::Download)?,
-            6 | 7 => folder.begin(Trouble::RestlessFile)?,
-            8 => folder.begin(Trouble::Films)?,
-            9..=11 => folder.delete_many()?,
-            12 | 13 => folder.scramble()?,
-            14..=16 => folder.rename()?,
-            17..=19 => folder.change_the_list(),
-            20..=22 => desk.device.host = format!("desk-{day}.example"),
-            23..=25 => desk.processes.ahead_ms = DAY_MS * [-9000, -40, 100, 4000][rng.random_range(0..4)],
-            26 | 27 => off_until = day + rng.random_range(2..9),
-            28..=33 => closes_after_ms = Some(rng.random_range(1..1500)),
-            34 => folder.begin(Trouble::Server)?,
-            35 | 36 => folder.begin(Trouble::Rot)?,
-            _ => {}
+        if let Some(mishap) = Mishap::draw(rng).filter(|_| may_happen) {
+            judge.year.chronicle.event(day as usize, format!("{mishap:?}"));
+            match mishap {
+                Mishap::Begins(trouble) => folder.begin(trouble)?,
+                Mishap::ManyDeleted => folder.delete_many()?,
+                Mishap::Scrambled => folder.scramble()?,
+                Mishap::PhotosMoved => folder.rename()?,
+                Mishap::ListChanged => folder.change_the_list(),
+                Mishap::HostRenamed => desk.device.host = format!("desk-{day}.example"),
+                Mishap::ClockAhead { days } => desk.processes.ahead_ms = DAY_MS * days,
+                Mishap::SwitchedOff { days } => off_until = day + days,
+                Mishap::LidClosed { after_ms } => closes_after_ms = Some(after_ms),
+            }
         }
         if day >= off_until {
             fs::write(desk.vault.nightly_profile(), folder.profile())?;
@@ -136,6 +170,7 @@ async fn year(network: Network, seed: u64, days: u32, has_trouble: bool) -> anyh
         }
         member.desk.sleep(DAY).await;
     }
+    member.judge.year.chronicle.trace = member.desk.cluster.network.trace();
     Ok(member.judge.end(has_trouble))
 }
 
@@ -158,7 +193,7 @@ impl Member {
     /// Lets the agent on the desk do what is due, and judges that.
     async fn night(&mut self, closes_after_ms: Option<u64>) -> anyhow::Result<()> {
         let Self { desk, folder, judge, inbox, .. } = self;
-        let before = folder.expected()?;
+        let before = folder.expected();
         let run_before = last_run_ms(desk);
         let writers = folder.start_writers();
         if let Some(after_ms) = closes_after_ms {

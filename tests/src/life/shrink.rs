@@ -3,25 +3,25 @@
 //! It leaves out ever smaller runs of steps (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing
 //! Input", 2002). No single step of the result can go, unless the tries ran out first.
 
-use super::script::Script;
-
-/// The shortest part of `script` found in at most `tries` runs that still `fails`.
-pub fn shrink(mut script: Script, mut tries: usize, mut fails: impl FnMut(&Script) -> bool) -> Script {
-    let mut run = script.steps.len().div_ceil(2);
+/// The fewest `steps` found in at most `tries` runs with which a life still `fails`.
+pub fn shrink(mut steps: Vec<usize>, mut tries: usize, mut fails: impl FnMut(&[usize]) -> bool) -> Vec<usize> {
+    let mut run = steps.len().div_ceil(2);
     while run > 0 {
-        let (before, mut end) = (script.steps.len(), script.steps.len());
+        let before = steps.len();
+        let mut end = before;
         // Later steps go first: leaving them out changes nothing before them.
         while end > 0 && tries > 0 {
-            let (mut shorter, start) = (script.clone(), end.saturating_sub(run));
-            shorter.steps.drain(start..end);
+            let start = end.saturating_sub(run);
+            let shorter = [&steps[..start], &steps[end..]].concat();
             if fails(&shorter) {
-                script = shorter;
+                steps = shorter;
             }
-            (end, tries) = (start, tries - 1);
+            end = start;
+            tries -= 1;
         }
-        run = if run == 1 && script.steps.len() < before { 1 } else { run / 2 };
+        run = if run == 1 && steps.len() < before { 1 } else { run / 2 };
     }
-    script
+    steps
 }
 
 #[cfg(test)]
@@ -30,9 +30,8 @@ mod tests {
 
     #[test]
     fn only_the_steps_that_matter_stay() {
-        let numbers = |script: &Script| Vec::from_iter(script.steps.iter().map(|step| step.number));
-        let fails = |script: &Script| [3, 4, 40].iter().all(|number| numbers(script).contains(number));
-        assert_eq!(numbers(&shrink(Script::draw(1), 1000, fails)), [3, 4, 40]);
-        assert!(fails(&shrink(Script::draw(1), 5, fails)));
+        let fails = |steps: &[usize]| [3, 4, 40].iter().all(|number| steps.contains(number));
+        assert_eq!(shrink((0..90).collect(), 1000, fails), [3, 4, 40]);
+        assert!(fails(&shrink((0..90).collect(), 5, fails)));
     }
 }

@@ -3,9 +3,10 @@
 //! Each month its disk is absent for a day, and all machines are off for four. The user rewrites one file each day.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use super::desk::{self, DAY, Desk};
+use super::desk::{self, DAY, Desk, write_dated};
 use super::members::text;
 use super::processes::objects;
 use crate::sim::Network;
@@ -27,17 +28,16 @@ pub struct Year {
 
 /// Lives so many months of 30 days. The vault's delay is 3 days.
 pub fn unattended(seed: u64, months: u32) -> anyhow::Result<Year> {
-    desk::simulate(seed, 30 * months, move |network| live(network, seed, 30 * months))
+    desk::simulate("unattended", seed, 30 * months, |network, top| live(network, top, seed, 30 * months))
 }
 
-async fn live(network: Network, seed: u64, days: u32) -> anyhow::Result<Year> {
-    let (mut desk, mut year) = (Desk::set_up(network, seed, MACHINES, "3d").await?, Year::default());
+async fn live(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Year> {
+    let (mut desk, mut year) = (Desk::set_up(network, top, seed, MACHINES, "3d").await?, Year::default());
     let (top, files) = (desk.top.clone(), desk.top.join("files"));
     fs::write(desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
     for half in 0..2 * days {
         let day = half / 2;
-        fs::create_dir_all(&files)?;
-        fs::write(files.join("diary"), noise(day.into(), DAILY_BYTES as usize))?;
+        write_dated(&files.join("diary"), &noise(day.into(), DAILY_BYTES as usize), day.into())?;
         for number in 0..MACHINES {
             let sleeps = (20..24).contains(&(day % 30)) || (half % 3 != 2 && half as usize / 3 % MACHINES == number);
             match (sleeps, desk.cluster.node(number).is_some()) {

@@ -66,8 +66,7 @@ impl ClubLife {
     }
 
     fn tell(&mut self, what: String) {
-        tracing::info!(what);
-        self.report.story.push(what);
+        self.report.chronicle.event(self.step, what);
     }
 
     pub(super) async fn join(&mut self) -> anyhow::Result<()> {

@@ -105,7 +105,12 @@ impl ClubLife {
         }
         let rooms = self.rooms().await?;
         let scheme = self.scheme().await?;
-        self.report.story.last_mut().into_iter().for_each(|change| *change += &format!(": {scheme}"));
+        self.report
+            .chronicle
+            .events
+            .get_mut(&self.step)
+            .into_iter()
+            .for_each(|change| *change += &format!(": {scheme}"));
         if scheme.to_string() != forecast.scheme {
             let due = self.foresee(&[]).await?.scheme;
             self.fault("a forecast has the wrong scheme", format!("{} for {scheme}; {due} is due", forecast.scheme));

@@ -12,7 +12,7 @@ use rand::RngExt;
 use serde_json::Value;
 
 use super::ClubLife;
-use crate::life::desk::Computer;
+use crate::life::desk::{Computer, write_dated};
 use crate::life::members::text;
 use crate::life::processes::{field, objects};
 use crate::vaults::noise;
@@ -63,7 +63,7 @@ impl ClubLife {
     fn add_file(&mut self, at: usize, bytes: u64) -> std::io::Result<()> {
         let friend = &mut self.friends[at];
         friend.bytes += bytes;
-        fs::write(friend.files.join(friend.bytes.to_string()), noise(self.rng.random(), bytes as usize))
+        write_dated(&friend.files.join(friend.bytes.to_string()), &noise(self.rng.random(), bytes as usize), 1)
     }
 
     pub(super) async fn status(&mut self, at: usize) -> anyhow::Result<Exit> {

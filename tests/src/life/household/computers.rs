@@ -5,13 +5,13 @@
 use std::fs;
 use std::ops::Range;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use potluck_engine::agent::{AgentFile, Journal, Outcome};
 use potluck_engine::recovery::Recovery;
 
 use super::Member;
 use super::problems::Inbox;
-use crate::life::desk::Computer;
+use crate::life::desk::{Computer, write_dated};
 use crate::life::members::text;
 use crate::life::processes::objects;
 use crate::vaults::noise;
@@ -39,7 +39,7 @@ impl Member {
         }
         let work = desk.top.join("work");
         fs::create_dir_all(&work)?;
-        fs::write(work.join(format!("note-{day}")), noise((*day).into(), 300))?;
+        write_dated(&work.join(format!("note-{day}")), &noise((*day).into(), 300), (*day).into())?;
         let laptop = match &mut self.laptop {
             Some(laptop) => laptop,
             none => none.insert(Laptop { computer: desk.buy("laptop")?, inbox: Inbox::default() }),
@@ -63,7 +63,7 @@ impl Member {
         let mut other = self.recover_on("successor", &["--replace"]).await?;
 
         self.swap(&mut other)?;
-        let before = self.folder.expected()?;
+        let before = self.folder.expected();
         self.desk.run(&["agent", "work"]).await?;
         // A backup with a gap is not the last, so the member makes room first.
         if Journal::read(&self.desk.vault).runs.last().is_some_and(|run| run.outcome == Outcome::Crowded) {
@@ -96,12 +96,7 @@ impl Member {
     async fn recover_on(&mut self, host: &str, flags: &[&str]) -> anyhow::Result<Computer> {
         let mut other = self.desk.buy(host)?;
         self.swap(&mut other)?;
-        let sheet = self.desk.sheet();
-        let target = text(&self.desk.top.join(host));
-        let recover = ["recover", "--yes", "--no-service", "--sheet", &sheet, "--target", &target];
-        let exit = self.desk.attempt(&[&recover[..], &["--computer", &other.device.host], flags].concat()).await?;
-        // The command ends where it would watch the agent, whose part the desk plays.
-        ensure!(exit.err.contains("the agent has stopped"), "{exit:?}");
+        self.desk.recover(&other.device.host, &self.desk.top.join(host), flags).await?;
         self.desk.run(&["agent", "work"]).await?;
         Ok(other)
     }

@@ -1,9 +1,12 @@
 //! Two SQLite databases that a program keeps open, one in each journal mode.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use rusqlite::Connection;
+use rusqlite::{Connection, ffi};
+
+use crate::life::desk::set_date;
 
 /// The program keeps so many rows.
 const ROWS: i64 = 60;
@@ -11,33 +14,52 @@ const ROWS: i64 = 60;
 pub(super) struct Database {
     pub(super) path: PathBuf,
     connection: Connection,
+    /// The newest committed row. A query would give the log's index the real time.
+    pub(super) committed: Cell<i64>,
 }
 
 impl Database {
     pub(super) fn both(folder: &Path) -> rusqlite::Result<[Self; 2]> {
         let open = |mode: &str| -> rusqlite::Result<Self> {
             let path = folder.join(format!("{mode}.sqlite"));
+            seed_salts(0);
             let connection = Connection::open(&path)?;
             connection.execute_batch(&format!(
                 "PRAGMA journal_mode = {mode}; PRAGMA synchronous = off; PRAGMA wal_autocheckpoint = 8;
                  PRAGMA cache_size = 1; CREATE TABLE mail (id INTEGER PRIMARY KEY, subject TEXT UNIQUE, body BLOB); BEGIN"
             ))?;
-            Ok(Self { path, connection })
+            Ok(Self { path, connection, committed: Cell::new(0) })
         };
         Ok([open("wal")?, open("delete")?])
     }
 
     /// Commits the open transaction, and leaves the next one half done.
-    pub(super) fn write(&self) -> rusqlite::Result<()> {
+    pub(super) fn write(&self) -> anyhow::Result<()> {
+        let row = newest(&self.connection)?;
+        seed_salts(row);
         self.connection.execute_batch(&format!(
             "COMMIT; BEGIN; DELETE FROM mail WHERE id <= (SELECT max(id) FROM mail) - {ROWS};
              INSERT INTO mail (subject, body) SELECT 'mail ' || coalesce(max(id), 0), zeroblob(9000) FROM mail"
-        ))
+        ))?;
+        self.committed.set(row);
+        for ending in ["sqlite", "sqlite-wal", "sqlite-shm", "sqlite-journal"] {
+            let file = self.path.with_extension(ending);
+            let Ok(modified) = file.metadata().and_then(|it| it.modified()) else { continue };
+            // An unwritten file keeps its date. The index is mapped, so the system dates only some of its writes.
+            if ending == "sqlite-shm" || modified > UNIX_EPOCH + Duration::from_secs(row.cast_unsigned()) {
+                set_date(&file, row.cast_unsigned())?;
+            }
+        }
+        Ok(())
     }
+}
 
-    /// The newest committed row.
-    pub(super) fn committed(&self) -> rusqlite::Result<i64> {
-        Ok((newest(&self.connection)? - 1).max(0))
+/// A log has random salts. SQLite has one generator for the process, so a year repeats only if it runs alone there.
+#[expect(unsafe_code, reason = "rusqlite has no call for it")]
+fn seed_salts(row: i64) {
+    // SAFETY: this operation takes an int and a connection, which may be null. It only reseeds the generator.
+    unsafe {
+        ffi::sqlite3_test_control(ffi::SQLITE_TESTCTRL_PRNG_SEED, row as i32 + 1, std::ptr::null_mut::<ffi::sqlite3>());
     }
 }
 

@@ -1,10 +1,10 @@
 //! The member's files, and all that happens to them.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::databases::Database;
 use super::{ROOM, habits};
+use crate::life::desk::{set_date, write_dated};
 use crate::life::members::text;
 use crate::vaults::noise;
 
@@ -109,9 +110,7 @@ impl Folder {
     fn write(&mut self, path: PathBuf, size: u64) -> std::io::Result<()> {
         self.versions += 1;
         let version = Version { number: self.versions, size, day: self.day };
-        path.parent().map(fs::create_dir_all).transpose()?;
-        fs::write(&path, version.bytes())?;
-        File::open(&path)?.set_modified(UNIX_EPOCH + Duration::from_secs(version.number))?;
+        write_dated(&path, &version.bytes(), version.number)?;
         self.files.insert(path, version);
         Ok(())
     }
@@ -139,7 +138,8 @@ impl Folder {
     }
 
     /// Ends the troubles whose time is over, and does an ordinary day's work.
-    pub(super) fn begin_day(&mut self, day: u32) -> anyhow::Result<()> {
+    pub(super) fn begin_day(&mut self, day: u32, seed: u64) -> anyhow::Result<()> {
+        self.rng = StdRng::seed_from_u64(seed);
         self.day = day;
         for (trouble, _) in Vec::from_iter(self.troubles.extract_if(.., |_, (_, last)| *last < day)) {
             self.end(trouble)?;
@@ -156,7 +156,7 @@ impl Folder {
             self.below("home/Films").iter().rev().skip(2).try_for_each(|path| self.remove(path))?;
         }
         habits::leave_traces(&self.top, day)?;
-        Ok(self.databases.iter().try_for_each(Database::write)?)
+        self.databases.iter().try_for_each(Database::write)
     }
 
     pub(super) fn begin(&mut self, trouble: Trouble) -> std::io::Result<()> {
@@ -168,7 +168,8 @@ impl Folder {
         match trouble {
             Trouble::Link => {
                 fs::create_dir_all(self.top.join("second"))?;
-                std::os::unix::fs::symlink(self.top.join("second"), place)?;
+                std::os::unix::fs::symlink(self.top.join("second"), &place)?;
+                set_date(&place, self.versions)?;
                 (0..4).try_for_each(|_| self.add("home/Pictures", 500))
             }
             Trouble::AbsentDisk => fs::rename(self.top.join("disk"), self.top.join("drawer")),
@@ -177,7 +178,7 @@ impl Folder {
             Trouble::RestlessFile => self.write(place.join("image"), 40_000),
             Trouble::Server => {
                 fs::create_dir_all(place.join("pg_twophase"))?;
-                fs::write(place.join("postmaster.pid"), "1")
+                write_dated(&place.join("postmaster.pid"), b"1", self.versions)
             }
             Trouble::Rot => habits::flip_a_bit(&place),
         }
@@ -246,11 +247,11 @@ impl Folder {
         )
     }
 
-    pub(super) fn expected(&self) -> anyhow::Result<Expected> {
+    pub(super) fn expected(&self) -> Expected {
         let mut files = self.files.clone();
         files.retain(|path, _| self.keeps_music || !path.starts_with(self.top.join("music")));
-        let databases = self.databases.iter().map(|it| Ok((it.path.clone(), it.committed()?)));
-        Ok(Expected { files, databases: databases.collect::<anyhow::Result<_>>()? })
+        let databases = self.databases.iter().map(|it| (it.path.clone(), it.committed.get()));
+        Expected { files, databases: databases.collect() }
     }
 
     /// The programs that write while a backup runs.
@@ -261,7 +262,7 @@ impl Folder {
                 tokio::time::sleep(WRITE_INTERVAL).await;
                 databases.iter().try_for_each(Database::write)?;
                 if image.exists() {
-                    fs::write(&image, [round; 40_000])?;
+                    write_dated(&image, &[round; 40_000], databases[0].committed.get().cast_unsigned())?;
                 }
             }
             Ok(())

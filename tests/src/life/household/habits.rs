@@ -3,18 +3,15 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
+use crate::life::desk::write_dated;
 use crate::vaults::noise;
 
 pub(super) const MODULES: &str = "home/Site/node_modules";
 
 /// Packages are installed and removed, and now and then all pictures on the disk get new tags.
 pub(super) fn leave_traces(top: &Path, day: u32) -> io::Result<()> {
-    let write = |path: &Path, bytes: &[u8]| {
-        fs::write(path, bytes)?;
-        File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_secs(day.into()))
-    };
+    let write = |path: &Path, bytes: &[u8]| write_dated(path, bytes, day.into());
     let modules = top.join(MODULES);
     match day % 20 {
         0 if top.join("disk").exists() => (0..12).try_for_each(|number| {

@@ -68,7 +68,7 @@ fn read_restored(target: &Path, path: &Path) -> Option<Vec<u8>> {
 
 impl Judge {
     pub(super) fn fault(&mut self, kind: &'static str, example: String) {
-        self.year.faults.entry(kind).or_insert_with(|| (0, format!("day {}: {example}", self.day))).0 += 1;
+        self.year.chronicle.fault(kind, format!("day {}: {example}", self.day));
     }
 
     fn has_laptop_stopped(&self) -> bool {

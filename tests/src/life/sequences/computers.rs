@@ -1,0 +1,217 @@
+//! The member's two computers, their disks, and their successors.
+//!
+//! All have their own files at the same paths. So only the folders of the computer on the desk are in place.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use potluck_engine::nightly::Profile;
+use potluck_engine::os::simulated;
+use potluck_engine::recovery::Recovery;
+use rand::RngExt;
+
+use super::SequenceLife;
+use super::files::{DISK, FOLDERS, FileTree, MUSIC, read_tree};
+use crate::life::desk::Computer;
+use crate::life::members::text;
+
+/// What the member has chosen to back up.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct FolderChoice {
+    skips_music: bool,
+    /// The folders that were erased on this computer, each with the time.
+    pub(super) erased: Vec<(&'static str, u64)>,
+}
+
+#[derive(Clone)]
+pub(super) struct OwnComputer {
+    computer: Computer,
+    pub(super) is_first: bool,
+    /// The disk that is mounted. The computer's own disk has the computer's name.
+    mounted: Option<String>,
+    pub(super) choice: FolderChoice,
+    /// As they were at its last backup.
+    pub(super) stored_choice: FolderChoice,
+    pub(super) had_disk: bool,
+    /// The causes of its notices.
+    pub(super) told: BTreeSet<String>,
+}
+
+impl OwnComputer {
+    pub(super) fn new(computer: Computer, is_first: bool) -> Self {
+        Self {
+            mounted: Some(computer.device.host.clone()),
+            computer,
+            is_first,
+            choice: FolderChoice::default(),
+            stored_choice: FolderChoice::default(),
+            had_disk: true,
+            told: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn host(&self) -> &str {
+        &self.computer.device.host
+    }
+
+    pub(super) fn has_disk(&self) -> bool {
+        self.mounted.as_deref() == Some(self.host())
+    }
+
+    pub(super) fn reaches(&self, path: &Path) -> bool {
+        self.has_disk() || !path.starts_with(DISK)
+    }
+
+    fn keeps(&self, path: &Path) -> bool {
+        let erased = self.choice.erased.iter().map(|(folder, _)| *folder);
+        !erased.chain(self.choice.skips_music.then_some(MUSIC)).any(|folder| path.starts_with(folder))
+    }
+}
+
+impl SequenceLife {
+    /// The top folder of the computer on the desk.
+    pub(super) fn home(&self) -> PathBuf {
+        self.desk.top.join("computer")
+    }
+
+    /// What a backup that begins now should read.
+    pub(super) fn kept_files(&self) -> anyhow::Result<FileTree> {
+        let mut files = read_tree(&self.home())?;
+        files.retain(|path, _| FOLDERS.iter().any(|(folder, _)| path.starts_with(folder)));
+        files.retain(|path, _| self.here.keeps(path) && self.here.reaches(path));
+        Ok(files)
+    }
+
+    pub(super) async fn set_computers_up(&mut self) -> anyhow::Result<()> {
+        let home = text(&self.home());
+        let folders = ["Papers", "Photos", MUSIC, DISK].map(|folder| format!("{home}/{folder}"));
+        for _ in 0..2 {
+            for folder in FOLDERS.repeat(3) {
+                self.add_file(folder)?;
+            }
+            if !self.here.is_first {
+                let sheet = self.desk.sheet();
+                let join = ["join", "--yes", "--no-service", "--no-backup", "--words", &sheet, "--folder", &home];
+                self.desk.run(&join).await?;
+                self.desk.set_agent_up()?;
+            }
+            fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = {folders:?}\n"))?;
+            self.change_seats()?;
+        }
+        Ok(())
+    }
+
+    /// Puts a computer on the desk, and returns the one that was there.
+    fn seat(&mut self, next: OwnComputer) -> std::io::Result<OwnComputer> {
+        let shelf = |computer: &OwnComputer| self.desk.top.join(format!("files-of-{}", computer.host()));
+        fs::rename(self.home(), shelf(&self.here))?;
+        fs::create_dir_all(shelf(&next).join(DISK))?;
+        fs::rename(shelf(&next), self.home())?;
+        simulated::mount(&self.home().join(DISK), next.mounted.as_deref());
+        self.desk.swap(&mut next.computer.clone());
+        Ok(std::mem::replace(&mut self.here, next))
+    }
+
+    pub(super) fn change_seats(&mut self) -> std::io::Result<()> {
+        self.other = self.seat(self.other.clone())?;
+        Ok(())
+    }
+
+    pub(super) fn exchange_disk(&mut self) -> std::io::Result<()> {
+        let point = self.home().join(DISK);
+        let drawer = self.desk.top.join(format!("disk-of-{}", self.here.host()));
+        if self.here.has_disk() {
+            fs::rename(&point, drawer)?;
+            fs::create_dir(&point)?;
+            let strange = [None, Some("blank"), Some("borrowed")][self.rng.random_range(0..3)];
+            self.here.mounted = strange.map(Into::into);
+            // A blank disk has a folder too, as mkfs makes one.
+            strange.map(|_| fs::create_dir(point.join("lost+found"))).transpose()?;
+            if strange == Some("borrowed") {
+                self.add_file(("disk/Films", "avi"))?;
+            }
+        } else {
+            fs::remove_dir_all(&point)?;
+            fs::rename(drawer, &point)?;
+            self.here.mounted = Some(self.here.host().into());
+        }
+        simulated::mount(&point, self.here.mounted.as_deref());
+        Ok(())
+    }
+
+    pub(super) fn change_folders(&mut self) -> anyhow::Result<()> {
+        let music = self.home().join(MUSIC);
+        self.here.choice.skips_music ^= true;
+        let mut profile = Profile::nightly(&self.desk.vault)?;
+        let mut folders = profile.paths("paths")?;
+        folders.retain(|folder| *folder != music);
+        if !self.here.choice.skips_music {
+            self.add_file((MUSIC, "flac"))?;
+            folders.push(music);
+        }
+        profile.set_paths("paths", &folders)?;
+        Ok(profile.save()?)
+    }
+
+    /// A new computer with a new disk takes the place of the one on the desk, which is returned.
+    pub(super) async fn recover(&mut self, flags: &[&str]) -> anyhow::Result<OwnComputer> {
+        let computer = self.desk.buy(&format!("heir-{}", self.report.chronicle.events.len()))?;
+        let mut heir = OwnComputer::new(computer, self.here.is_first);
+        heir.choice = self.here.stored_choice.clone();
+        let old = self.seat(heir)?;
+        self.desk.recover(old.host(), &self.home(), flags).await?;
+        self.back_up().await?;
+        self.check_tree("a file has not come over to the new computer", &old, &read_tree(&self.home())?);
+        Ok(old)
+    }
+
+    /// The old computer is used once more after the new one has fetched its files.
+    pub(super) async fn hand_over(&mut self) -> anyhow::Result<()> {
+        // After a large loss or a new exclusion, the manual lets the new computer keep all that it has, and put
+        // newer versions aside.
+        let is_quiet = self.here.choice == self.here.stored_choice
+            && self.kept_files()? == self.model.latest_tree(self.here.host());
+        let old = self.recover(&["--replace"]).await?;
+        let heir = self.seat(old)?;
+        if !self.here.has_disk() {
+            self.exchange_disk()?;
+        }
+        self.add_file(FOLDERS[0])?;
+        let former_place = self.move_file(FOLDERS[0].0, FOLDERS[1].0)?;
+        self.back_up().await?;
+        let old = self.seat(heir)?;
+        self.back_up().await?;
+        let mut files = read_tree(&self.home())?;
+        if !is_quiet && self.here.told.contains("recovered") {
+            let aside = Recovery::read(&self.desk.vault)?.context("no recovery")?.plan.places.aside;
+            files.extend(read_tree(&aside.join(self.home().strip_prefix("/")?))?);
+        }
+        self.check_tree("a last change has not come over to the new computer", &old, &files);
+        if let Some(path) = former_place.filter(|path| is_quiet && !self.model.has_had_loss && files.contains_key(path))
+        {
+            self.fault("a handover leaves a moved file twice", text(&path));
+        }
+        Ok(())
+    }
+
+    /// The model hears nothing of the thief, so all that was owed stays owed.
+    pub(super) async fn suffer_theft(&mut self) -> anyhow::Result<()> {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let since = jiff::Timestamp::from_second(self.now_ms().cast_signed() / 1000)?.to_string();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        match self.rng.random_range(0..3) {
+            0 => self.run_erasure("Papers").await?,
+            1 => self.run_if_whole(&["forget", "--keep-last", "1", "--group-by", "nothing", "--prune"]).await?,
+            _ => {
+                for path in read_tree(&self.home())?.keys() {
+                    self.new_version().write(&self.home().join(path))?;
+                }
+                self.run_if_whole(&["agent", "work"]).await?
+            }
+        };
+        self.recover(&["--stolen", "--since", &since]).await.map(drop)
+    }
+}

@@ -1,0 +1,226 @@
+//! Carries out a sequence's events, and tells the model what the member has meant by each.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use potluck::cli::Exit;
+use potluck_node::store::ShardKey;
+use rand::RngExt;
+use rand::seq::IteratorRandom;
+
+use super::files::{FOLDERS, FileTree, FileVersion, read_tree};
+use super::model::DAY_MS;
+use super::{MACHINES, STRONG_SCHEME, SequenceEvent, SequenceLife, WEAK_SCHEME};
+use crate::life::members::text;
+use crate::life::processes::field;
+
+/// A part of a kept folder, a whole one, and a part of the disk.
+const ERASABLE: [&str; 3] = ["Papers/Scans", "Photos", "disk/Slides"];
+
+/// How far an undo reaches back. That is within the vault's delay.
+const UNDONE_MS: u64 = 25 * DAY_MS + DAY_MS / 2;
+
+pub(super) struct OpenGift {
+    code: String,
+    until_ms: u64,
+    files: FileTree,
+}
+
+impl SequenceLife {
+    /// Returns false if the event cannot happen now.
+    pub(super) async fn happen(&mut self, event: SequenceEvent) -> anyhow::Result<bool> {
+        // After a loss in the club, a new computer waits for its files before its first backup.
+        if self.model.last(self.here.host()).is_none() && ![SequenceEvent::Copy, SequenceEvent::Month].contains(&event)
+        {
+            return Ok(false);
+        }
+        match event {
+            SequenceEvent::Edit => self.edit()?,
+            SequenceEvent::Move => {
+                let [from, to] = [(); 2].map(|()| self.any_folder().0);
+                return Ok(self.move_file(from, to)?.is_some());
+            }
+            SequenceEvent::Rot => return self.rot(),
+            SequenceEvent::Disk => self.exchange_disk()?,
+            SequenceEvent::Folders => self.change_folders()?,
+            SequenceEvent::Tag => self.tag().await?,
+            SequenceEvent::Erase => return self.erase().await,
+            SequenceEvent::Undelete => self.undelete().await?,
+            SequenceEvent::Gift => self.give().await?,
+            SequenceEvent::Copy => self.update_copy().await?,
+            SequenceEvent::Recode => {
+                self.desk.run(&["vault", "scheme", STRONG_SCHEME]).await?;
+                self.run_if_whole(&["vault", "recode", "--prune"]).await?;
+                self.desk.run(&["vault", "scheme", WEAK_SCHEME]).await?;
+            }
+            SequenceEvent::Prune => _ = self.run_if_whole(&["prune", "--max-unused", "0"]).await?,
+            SequenceEvent::Loss => self.lose_data().await?,
+            SequenceEvent::Theft => self.suffer_theft().await?,
+            SequenceEvent::Recovery => _ = self.recover(&[]).await?,
+            SequenceEvent::Handover => self.hand_over().await?,
+            SequenceEvent::Month => self.night(31).await?,
+            SequenceEvent::Night => self.night(1).await?,
+        }
+        Ok(true)
+    }
+
+    /// Runs a command that may fail only after the club has lost data.
+    pub(super) async fn run_if_whole(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
+        let exit = self.desk.attempt(words).await?;
+        ensure!(exit.code == 0 || self.model.has_had_loss, "{words:?}: {exit:?}");
+        Ok(exit)
+    }
+
+    pub(super) fn new_version(&mut self) -> FileVersion {
+        FileVersion::sound(self.rng.random_range(1..1_600_000_000))
+    }
+
+    fn any_folder(&mut self) -> (&'static str, &'static str) {
+        let reached = FOLDERS.into_iter().filter(|(folder, _)| self.here.reaches(folder.as_ref()));
+        reached.choose(&mut self.rng).unwrap_or(FOLDERS[0])
+    }
+
+    fn any_file(&mut self, folder: &str) -> anyhow::Result<Option<PathBuf>> {
+        let names = read_tree(&self.home().join(folder))?.into_keys();
+        Ok(names.choose(&mut self.rng).map(|name| Path::new(folder).join(name)))
+    }
+
+    pub(super) fn add_file(&mut self, (folder, ending): (&str, &str)) -> std::io::Result<()> {
+        let version = self.new_version();
+        version.write(&self.home().join(format!("{folder}/file-{}.{ending}", version.number)))
+    }
+
+    fn edit(&mut self) -> anyhow::Result<()> {
+        for deletes in [false, true, true] {
+            let folder = self.any_folder();
+            match self.any_file(folder.0)?.map(|path| self.home().join(path)) {
+                Some(path) if deletes => fs::remove_file(path)?,
+                Some(path) => self.new_version().write(&path)?,
+                None => {}
+            }
+            self.add_file(folder)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the file's former path. Its folder gets a new file, as an emptied one would count as absent.
+    pub(super) fn move_file(&mut self, from: &str, to: &str) -> anyhow::Result<Option<PathBuf>> {
+        let Some(path) = self.any_file(from)? else { return Ok(None) };
+        let folder = self.home().join(to);
+        fs::create_dir_all(&folder)?;
+        let name = format!("file-moved-{}", self.new_version().number);
+        fs::rename(self.home().join(&path), folder.join(name).with_extension(path.extension().unwrap_or_default()))?;
+        self.add_file((from, "txt"))?;
+        Ok(Some(path))
+    }
+
+    fn rot(&mut self) -> anyhow::Result<bool> {
+        let Some((path, version)) = self.kept_files()?.into_iter().choose(&mut self.rng) else { return Ok(false) };
+        tracing::info!(?path, "rots");
+        version.rotten().write(&self.home().join(path))?;
+        Ok(true)
+    }
+
+    async fn tag(&mut self) -> anyhow::Result<()> {
+        let (_, id) = self.newest_backup().await?.context("no backup is left")?;
+        self.desk.run(&["tag", &id, "--add", "keep"]).await?;
+        self.model.tag_last(self.here.host());
+        Ok(())
+    }
+
+    async fn erase(&mut self) -> anyhow::Result<bool> {
+        let now_ms = self.now_ms();
+        let stored = self.model.latest_tree(self.here.host());
+        let folders = ERASABLE.into_iter().filter(|folder| stored.keys().any(|path| path.starts_with(folder)));
+        let Some(folder) = folders.choose(&mut self.rng) else { return Ok(false) };
+        self.run_erasure(folder).await?;
+        self.model.erase(folder.as_ref(), now_ms);
+        self.here.choice.erased.push((folder, now_ms));
+        self.change_seats()?;
+        self.check_answer().await?;
+        Ok(true)
+    }
+
+    pub(super) async fn run_erasure(&mut self, folder: &str) -> anyhow::Result<Exit> {
+        let exit = self.run_if_whole(&["forget", "--erase", &text(&self.home().join(folder))]).await?;
+        // An erasure may end a gift, if it says so.
+        self.gift.take_if(|_| exit.err.contains("gift"));
+        Ok(exit)
+    }
+
+    async fn undelete(&mut self) -> anyhow::Result<()> {
+        let since_ms = self.now_ms() - UNDONE_MS;
+        let since = jiff::Timestamp::from_millisecond(since_ms.cast_signed())?.to_string();
+        let is_partial = self.run_if_whole(&["undelete", "--since", &since]).await?.code != 0;
+        self.model.undo(since_ms, is_partial);
+        if !is_partial {
+            for computer in [&mut self.here, &mut self.other] {
+                for choice in [&mut computer.choice, &mut computer.stored_choice] {
+                    choice.erased.retain(|(_, erased_ms)| *erased_ms < since_ms);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn give(&mut self) -> anyhow::Result<()> {
+        self.receive_gift_that_ends_within(31).await?;
+        let (_, id) = self.newest_backup().await?.context("no backup is left")?;
+        let folder = text(&self.home().join("Papers"));
+        let exit = self.run_if_whole(&["give", &folder, "--snapshot", &id, "--to", "zone-1"]).await?;
+        let mut files = self.model.latest_tree(self.here.host());
+        files.retain(|path, _| path.starts_with("Papers"));
+        let until_ms = self.now_ms() + 29 * DAY_MS;
+        self.gift = field(&exit, "code").as_str().map(|code| OpenGift { code: code.into(), until_ms, files });
+        Ok(())
+    }
+
+    /// The friend waits as long as possible.
+    pub(super) async fn receive_gift_that_ends_within(&mut self, days: u32) -> anyhow::Result<()> {
+        let then_ms = self.now_ms() + u64::from(days) * DAY_MS;
+        let Some(gift) = self.gift.take_if(|gift| gift.until_ms < then_ms) else { return Ok(()) };
+        if self.model.has_had_loss {
+            return Ok(());
+        }
+        let target = self.desk.cluster.new_folder()?;
+        self.desk.swap(&mut self.friend);
+        self.desk.run(&["receive", &gift.code, "--target", &text(&target)]).await?;
+        self.desk.swap(&mut self.friend);
+        let numbers = |files: &FileTree| Vec::from_iter(files.values().map(|version| version.number));
+        let received = read_tree(&target)?;
+        if numbers(&received) != numbers(&gift.files) {
+            self.fault("a gift has other files", format!("{received:?}"));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn update_copy(&mut self) -> anyhow::Result<()> {
+        let [copy, drawer] = ["copy", "copy-in-drawer"].map(|name| self.desk.top.join(name));
+        drawer.exists().then(|| fs::rename(&drawer, &copy)).transpose()?;
+        let words = ["copy", &text(&copy), "--free"];
+        let count = if copy.exists() && self.rng.random() { 3 } else { 2 };
+        self.run_if_whole(&words[..count]).await?;
+        fs::rename(copy, drawer)?;
+        self.model.update_copy(self.now_ms());
+        if self.model.has_had_loss { self.check_contents().await } else { Ok(()) }
+    }
+
+    async fn lose_data(&mut self) -> anyhow::Result<()> {
+        let cluster = &self.desk.cluster;
+        for machine in 0..MACHINES {
+            let store = cluster.store(machine);
+            for stripe in store.stripes(None, usize::MAX) {
+                let is_data = store.header(&stripe).is_ok_and(|header| header.scheme.k() > 1);
+                for held in store.held(&stripe).into_iter().filter(|held| is_data && held.index > 0) {
+                    let key = ShardKey { stripe, index: held.index };
+                    ensure!(cluster.damage(machine, key) && store.verify(key).is_err(), "a shard stays sound");
+                }
+            }
+        }
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        self.model.lose_data();
+        self.check_contents().await
+    }
+}

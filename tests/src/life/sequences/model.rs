@@ -1,0 +1,141 @@
+//! What a vault owes its member, as the manual says it. It knows no blocks and no ids, and uses none of the engine.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use super::files::{DISK, FileTree, FileVersion};
+
+pub(super) const DAY_MS: u64 = 86_400_000;
+
+/// How long a file stays after the first backup without it, and how long the last backup of a month stays at least.
+const DELETED_MS: u64 = 90 * DAY_MS;
+const MONTHLY_MS: u64 = 330 * DAY_MS;
+
+#[derive(Debug, Clone)]
+pub(super) struct StoredFile {
+    pub(super) path: PathBuf,
+    /// It is rotten only if the backup had no sound version to compare it with.
+    pub(super) version: FileVersion,
+    pub(super) erased_ms: Option<u64>,
+    is_tagged: bool,
+    /// An undo has said that it left some damaged backups out. So this file may be back or not.
+    is_in_doubt: bool,
+}
+
+impl StoredFile {
+    fn is_there(&self) -> bool {
+        self.erased_ms.is_none() && !self.is_in_doubt
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ModelBackup {
+    pub(super) host: String,
+    pub(super) time_ms: u64,
+    pub(super) files: Vec<StoredFile>,
+}
+
+impl ModelBackup {
+    pub(super) fn tree(&self) -> FileTree {
+        self.files.iter().filter(|it| it.is_there()).map(|it| (it.path.clone(), it.version)).collect()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct VaultModel {
+    /// All that were ever made, in order.
+    pub(super) backups: Vec<ModelBackup>,
+    /// The sound versions whose bytes each place is sure to have.
+    in_club: BTreeSet<u64>,
+    in_copy: BTreeSet<u64>,
+    pub(super) has_had_loss: bool,
+}
+
+fn month(time_ms: u64) -> jiff::civil::Date {
+    let time = Timestamp::from_millisecond(time_ms.cast_signed()).unwrap_or_default();
+    TimeZone::system().to_datetime(time).date().first_of_month()
+}
+
+impl VaultModel {
+    pub(super) fn last(&self, host: &str) -> Option<&ModelBackup> {
+        self.backups.iter().rfind(|backup| backup.host == host)
+    }
+
+    pub(super) fn latest_tree(&self, host: &str) -> FileTree {
+        self.last(host).map(ModelBackup::tree).unwrap_or_default()
+    }
+
+    /// Neither rot nor an absent disk takes a file from the next backup.
+    pub(super) fn back_up(&mut self, host: &str, time_ms: u64, mut files: FileTree, has_disk: bool) {
+        self.in_club.extend(files.values().filter(|it| !it.is_rotten).map(|it| it.number));
+        for (path, version) in self.latest_tree(host) {
+            if files.get(&path) == Some(&version.rotten()) || (!has_disk && path.starts_with(DISK)) {
+                files.insert(path, version);
+            }
+        }
+        let stored =
+            |(path, version)| StoredFile { path, version, erased_ms: None, is_tagged: false, is_in_doubt: false };
+        self.backups.push(ModelBackup { host: host.into(), time_ms, files: files.into_iter().map(stored).collect() });
+    }
+
+    fn files_mut(&mut self) -> impl Iterator<Item = &mut StoredFile> {
+        self.backups.iter_mut().flat_map(|backup| &mut backup.files)
+    }
+
+    pub(super) fn tag_last(&mut self, host: &str) {
+        let last = self.backups.iter_mut().rfind(|backup| backup.host == host);
+        last.into_iter().flat_map(|it| &mut it.files).for_each(|file| file.is_tagged |= file.is_there());
+    }
+
+    pub(super) fn erase(&mut self, folder: &Path, now_ms: u64) {
+        self.files_mut().filter(|it| it.path.starts_with(folder)).for_each(|it| _ = it.erased_ms.get_or_insert(now_ms));
+    }
+
+    pub(super) fn undo(&mut self, since_ms: u64, is_partial: bool) {
+        for file in self.files_mut().filter(|file| file.erased_ms >= Some(since_ms)) {
+            file.erased_ms = None;
+            file.is_in_doubt |= is_partial;
+        }
+    }
+
+    pub(super) fn lose_data(&mut self) {
+        self.in_club.clear();
+        self.has_had_loss = true;
+    }
+
+    /// The club and the copy give each other all that is owed.
+    pub(super) fn update_copy(&mut self, now_ms: u64) {
+        let owed = self.owed(now_ms).into_iter().map(|file| file.version.number);
+        self.in_copy = owed.filter(|number| self.in_club.contains(number) || self.in_copy.contains(number)).collect();
+        self.in_club.extend(&self.in_copy);
+    }
+
+    pub(super) fn may_be_lost(&self, version: FileVersion) -> bool {
+        self.has_had_loss && (version.is_rotten || !self.in_club.contains(&version.number))
+    }
+
+    /// The sound versions that some backup must have, at any path.
+    pub(super) fn owed(&self, now_ms: u64) -> Vec<StoredFile> {
+        let mut owed = Vec::new();
+        for (at, backup) in self.backups.iter().enumerate() {
+            let next = self.backups[at + 1..].iter().find(|next| next.host == backup.host);
+            let stays = next.is_none_or(|next| {
+                let ends_month = month(next.time_ms) != month(backup.time_ms);
+                now_ms < next.time_ms + DELETED_MS || (ends_month && now_ms < backup.time_ms + MONTHLY_MS)
+            });
+            let sound = backup.files.iter().filter(|file| file.is_there() && !file.version.is_rotten);
+            owed.extend(sound.filter(|file| stays || file.is_tagged).cloned());
+        }
+        owed
+    }
+
+    /// Whether no backup may have this version at this path.
+    pub(super) fn is_erased(&self, path: &Path, number: u64) -> bool {
+        let all = self.backups.iter().flat_map(|backup| &backup.files);
+        let mut stored = all.filter(|file| file.version.number == number && file.path == path).peekable();
+        stored.peek().is_some() && stored.all(|file| file.erased_ms.is_some() && !file.is_in_doubt)
+    }
+}
