@@ -245,8 +245,8 @@ fn a_copy_gives_back_what_a_revoked_computer_had_stored() {
 
 #[test]
 #[ignore = "slow"]
-fn rot_is_told_if_it_takes_the_place_of_lost_data() {
-    shrunk_sequence(21, &[(4, "Rot"), (21, "Loss"), (22, "Night")]);
+fn rot_is_told_if_it_takes_the_place_of_lost_data_even_in_a_last_backup() {
+    shrunk_sequence(21, &[(4, "Rot"), (23, "Loss"), (24, "Handover")]);
 }
 
 /// Each run has a process of its own, as a soak's has.

@@ -53,7 +53,9 @@ impl Status {
         }
         // A replaced computer makes no backups and soon has no key, and that is no fault. Only the vault still matters.
         if let Some(retired) = &self.local.lineage.retired {
-            list.problems.retain(|it| it.kind <= ProblemKind::Emptied && it.kind != ProblemKind::Unknown);
+            let is_of_vault = |kind| kind <= ProblemKind::Emptied && kind != ProblemKind::Unknown;
+            // The successor gets an altered file as it is, and cannot tell.
+            list.problems.retain(|it| is_of_vault(it.kind) || it.kind == ProblemKind::Altered);
             list.witness = Witness::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
                 .since(retired.since_ms)
