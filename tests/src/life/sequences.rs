@@ -44,7 +44,7 @@ const DAYS: u32 = 1000;
 /// What a sequence has shown.
 #[derive(Debug, Default)]
 pub struct SequenceReport {
-    /// It ends with the first event that shows a fault.
+    /// Its events and faults.
     pub chronicle: Chronicle,
     /// The events that have followed one another, with at most a night in between.
     pub pairs: BTreeSet<[SequenceEvent; 2]>,
@@ -123,23 +123,15 @@ impl SequenceLife {
                 last = happened;
             }
             self.check_lists().await?;
-            if self.has_failed() {
-                return Ok(());
-            }
         }
         self.rng = seed.rng(1001);
         for days in LAST_PAUSES {
-            if !self.has_failed() {
-                self.night(days).await?;
-                self.check_lists().await?;
-            }
+            self.night(days).await?;
+            self.check_lists().await?;
         }
-        if !self.has_failed() {
-            self.update_copy().await?;
-            self.check_contents().await?;
-            self.count_thinned().await?;
-        }
-        Ok(())
+        self.update_copy().await?;
+        self.check_contents().await?;
+        self.count_thinned().await
     }
 
     /// So many days pass, and then both agents run.
@@ -159,9 +151,5 @@ impl SequenceLife {
     fn fault(&mut self, kind: &'static str, example: String) {
         let now = jiff::Timestamp::from_millisecond(self.now_ms().cast_signed()).unwrap_or_default();
         self.report.chronicle.fault(kind, format!("{} at {now}: {example}", self.desk.device.host));
-    }
-
-    fn has_failed(&self) -> bool {
-        !self.report.chronicle.faults.is_empty()
     }
 }
