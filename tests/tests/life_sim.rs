@@ -320,7 +320,7 @@ fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Ch
         print_command(soak, *seed, &steps);
         let short = chronicle(&steps);
         short.events.iter().for_each(|(step, what)| println!("  {step:3}  {what}"));
-        println!("  {kind}: {}", short.faults.get(kind).expect("a seed repeats").1);
+        println!("  {kind}: {}", short.faults[kind].1);
     }
     assert!(failures.is_empty(), "{:?}", failures.keys());
 }
