@@ -249,6 +249,12 @@ fn rot_is_told_if_it_takes_the_place_of_lost_data_even_in_a_last_backup() {
     shrunk_sequence(21, &[(4, "Rot"), (23, "Loss"), (24, "Handover")]);
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_stolen_computer_does_not_take_the_name_of_one_whose_backups_it_has_erased() {
+    shrunk_sequence(670_151_030, &[(2, "Theft"), (14, "Handover")]);
+}
+
 /// Each run has a process of its own, as a soak's has.
 #[test]
 #[cfg(tokio_unstable)]

@@ -120,8 +120,14 @@ impl LostComputer {
             let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
             kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
         };
+        // A thief's erasure leaves versions of the other computers' backups, which count as the stolen one's.
+        let is_rewritten_by_thief = |kept: &ListedSnapshot| {
+            kept.by
+                .zip(kept.snapshot.device)
+                .is_some_and(|(by, maker)| by != maker && table.distrusts(session.vault_id(), by))
+        };
         let mut all = Vec::<Self>::new();
-        for kept in kept.iter().rev().filter(is_of_files) {
+        for kept in kept.iter().rev().filter(|kept| is_of_files(kept) && !is_rewritten_by_thief(kept)) {
             let signer = signer_of(kept);
             let has_made = |it: &Self| signer.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
             let number = all.iter().position(has_made).unwrap_or(all.len());
