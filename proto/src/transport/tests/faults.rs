@@ -68,7 +68,7 @@ async fn a_dead_peer_is_unreachable_and_found_again_when_it_is_back() {
     b.endpoint.abort();
     // The connection is silent; then no new one can be made; then the back-off answers at once.
     for _ in 0..3 {
-        let error = a.endpoint.call(&peer, get(1), Vec::new(), Duration::from_secs(2)).await.unwrap_err();
+        let error = a.endpoint.call(&peer, get(1), Vec::new(), patience()).await.unwrap_err();
         assert!(error.is_unreachable(), "{error}");
     }
     let back = bind_again(peer.addresses[0], 2).await;
