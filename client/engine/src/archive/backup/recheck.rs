@@ -24,7 +24,7 @@ use crate::archive::walk::Found;
 use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::os::metadata::{lstat, renumbers, traces_writes};
-use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata};
+use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
 use crate::session::{Reader, StateFile, is_loss};
 use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::chunker::CHUNK_MAX;
@@ -270,7 +270,9 @@ impl<'a> Rechecks<'a> {
             WriteTrace::Unknown
         } else if !is_untouched || !self.had_rested(old) {
             WriteTrace::Likely
-        } else if traces_writes(found.place()) && !self.is_costly(found) {
+        } else if simulated::traces_writes(found.place()).unwrap_or_else(|| traces_writes(found.place()))
+            && !self.is_costly(found)
+        {
             WriteTrace::RuledOut
         } else {
             WriteTrace::Unknown

@@ -112,9 +112,7 @@ pub(crate) fn renumbers(place: &Path) -> bool {
 /// Whether no program can write to a file at `place` without giving it a new change time.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn traces_writes(place: &Path) -> bool {
-    simulated::traces_writes(place).unwrap_or_else(|| {
-        rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
-    })
+    rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
 }
 
 /// The major and the minor number of a device.
