@@ -98,7 +98,7 @@ impl Leftovers<'_> {
     }
 
     async fn was_deleted(&self, key: &Bytes) -> Result<bool, SessionError> {
-        // An older backup that brings only some other folder has this one too.
+        // Only the parts that bring this path count. Another part's backup may be older, and still have the file.
         for source in self.sources.iter().filter(|it| key.starts_with(&it.root.0) && !it.skips(key)) {
             if source.reader.get(key).await?.is_some() {
                 return Ok(false);
