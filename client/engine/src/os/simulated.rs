@@ -12,7 +12,7 @@ use super::Volume;
 
 thread_local! {
     /// The name of the disk at each mount point. Like the folders, all machines of a simulation share them.
-    static MOUNTS: RefCell<BTreeMap<PathBuf, String>> = const { RefCell::new(BTreeMap::new()) };
+    static MOUNTS: RefCell<BTreeMap<PathBuf, String>> = RefCell::default();
 }
 
 tokio::task_local! {
