@@ -174,7 +174,7 @@ fn a_copy_always_restores_its_last_complete_state() {
 fn fresh_years() {
     let days = given("POTLUCK_DAYS").unwrap_or(365) as u32;
     // Years in one process would share SQLite's random numbers, and not repeat.
-    fresh_seeds("years", 1, |seed| {
+    let faults = fresh_seeds("years", 1, |seed| {
         let year = life::household::live(seed, days, seed.seed % 10 != 0).unwrap();
         let summary = format!(
             "{} notices, {:?} judged, without room for {} days\n  remedied: {:?}; not tried: {:?}",
@@ -186,6 +186,7 @@ fn fresh_years() {
         );
         (summary, year.chronicle)
     });
+    assert!(faults.is_empty(), "{faults:?}");
 }
 
 #[test]
@@ -203,7 +204,7 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
 #[test]
 #[ignore = "tests/soak clubs runs it"]
 fn fresh_clubs() {
-    fresh_seeds("clubs", threads(), |seed| {
+    let faults = fresh_seeds("clubs", threads(), |seed| {
         let club = life::club::live(seed, given("POTLUCK_MEMBERS").unwrap_or(8) as usize).unwrap();
         let summary = format!(
             "the founder uploads {:.2} times again; remedies: {:?}\n  {}",
@@ -213,6 +214,7 @@ fn fresh_clubs() {
         );
         (summary, club.chronicle)
     });
+    assert!(faults.is_empty(), "{faults:?}");
 }
 
 #[test]
@@ -278,7 +280,7 @@ fn the_same_seed_gives_the_same_year_and_the_same_club() {
 #[ignore = "tests/soak sequences runs it"]
 fn fresh_sequences() {
     let pairs = Mutex::new(Vec::new());
-    fresh_seeds("sequences", threads(), |seed| {
+    let faults = fresh_seeds("sequences", threads(), |seed| {
         let report = life::sequences::live(seed).unwrap();
         pairs.lock().extend(report.pairs);
         let summary = format!(
@@ -295,10 +297,13 @@ fn fresh_sequences() {
         println!("{:12} {}", format!("{first:?}"), counts.join(" "));
     }
     println!("{} of {} ordered pairs have run", BTreeSet::from_iter(pairs.iter()).len(), events.len().pow(2));
+    assert!(faults.is_empty(), "{faults:?}");
 }
 
 /// Runs the lives of a `soak`, prints the summary and the faults of each, and shrinks the first failure of each kind.
-fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Chronicle) + Sync) {
+/// Returns those kinds.
+#[must_use]
+fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Chronicle) + Sync) -> Vec<&'static str> {
     let first = sim::seed(1);
     let seeds = Mutex::new(first..first + given("POTLUCK_LIVES").unwrap_or(1));
     let failures = Mutex::new(BTreeMap::new());
@@ -328,7 +333,7 @@ fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Ch
         short.events.iter().for_each(|(step, what)| println!("  {step:3}  {what}"));
         println!("  {kind}: {}", short.faults[kind].1);
     }
-    assert!(failures.is_empty(), "{:?}", failures.keys());
+    failures.keys().copied().collect()
 }
 
 fn threads() -> u64 {
