@@ -20,6 +20,33 @@ case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     [ ! -e home/kate/Documents/letter.txt ]
 }
 
+case_erased_folders_outside_the_home_keep_their_places() {
+    club
+    install -d -o 65534 disk
+    house cat
+    house kate
+    has cat Docs/letter 'Dear all'
+    has cat "$here/disk/Scans/old" old
+    has cat "$here/disk/Photos/old" old
+    joins cat --folder Docs --folder "$here/disk/Scans" --folder "$here/disk/Photos"
+    at cat potluck forget --erase "$here/disk/Scans"
+    backs_up cat
+    at cat potluck forget --erase "$here/disk/Photos"
+    loses cat
+    rm -r disk/*
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
+    says 'Photos was erased'
+    eventually eval "at kate potluck snapshots | grep kate-pc"
+    ends 0 at kate potluck gaps
+    at kate potluck agent stop
+    at kate potluck undelete --since "$(date -d yesterday +%F)"
+    has kate "$here/disk/Scans/new" new
+    has kate "$here/disk/Photos/new" new
+    backs_up kate
+    keeps disk/Scans/new
+    keeps disk/Photos/new
+}
+
 # plugs FOLDER, unplugs FOLDER: as a desktop does with Cat's disk.
 plugs() { mkdir -p "$1" && mount -o loop disk.image "$1"; }
 unplugs() { umount "$1" && rmdir "$1"; }

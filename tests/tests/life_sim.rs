@@ -257,6 +257,12 @@ fn a_stolen_computer_does_not_take_the_name_of_one_whose_backups_it_has_erased()
     shrunk_sequence(670_151_030, &[(2, "Theft"), (14, "Handover")]);
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_folder_that_was_erased_just_before_a_handover_keeps_its_place() {
+    shrunk_sequence(274_690_202, &[(5, "Erase"), (8, "Handover"), (10, "Handover"), (12, "Erase")]);
+}
+
 /// Each run has a process of its own, as a soak's has.
 #[test]
 #[cfg(tokio_unstable)]

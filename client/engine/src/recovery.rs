@@ -296,6 +296,10 @@ impl Recovery {
         let failed = |source| RestoreError { restored: 0, key: None, source };
         if self.progress.parts.is_empty() {
             self.plan.moves().iter().for_each(|(_, place)| self.progress.disks.note(place));
+            for place in self.plan.emptied.iter().map(|path| self.plan.places.of(path)) {
+                // The files come all the same, and the next backup tells of the absent folder.
+                _ = durable::make_plain_folder(&place);
+            }
         }
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
         self.write(vault).map_err(|error| failed(FileError::Write(vault.recovery_file(), error)))?;

@@ -7,6 +7,7 @@
 //! 2. The latest backup has the computer's files, and those of its absent disk. It has rot only if the member is told.
 //! 3. An erased file is in no backup, until the erasure is undone or a computer stores it again.
 //! 4. The answer is no Yes while a disk is absent, another computer has erased this one's files, or owed data is lost.
+//! 5. No folder counts as absent without a cause.
 
 mod checks;
 mod computers;

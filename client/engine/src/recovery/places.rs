@@ -91,6 +91,18 @@ pub(super) fn usual_home(path: &[u8]) -> Option<String> {
     Some(names[..length].join("/"))
 }
 
+/// An absolute path of any system's settings, as a snapshot has it.
+pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
+    let stored = match text.as_bytes() {
+        [b'/', ..] => text.into(),
+        [drive, b':', b'\\' | b'/', ..] => {
+            format!("/{}{}", char::from(drive.to_ascii_uppercase()), text[2..].replace('\\', "/"))
+        }
+        _ => return None,
+    };
+    path::file(&stored).is_ok().then(|| stored.into_bytes())
+}
+
 impl Places {
     /// A path outside the old home stays where it was if this user `may_write` there.
     pub(super) fn new<'a>(
@@ -165,14 +177,7 @@ impl Places {
     /// what is no absolute path.
     #[must_use]
     pub fn of_setting(&self, text: &str) -> Option<PathBuf> {
-        let stored = match text.as_bytes() {
-            [b'/', ..] => text.into(),
-            [drive, b':', b'\\' | b'/', ..] => {
-                format!("/{}{}", char::from(drive.to_ascii_uppercase()), text[2..].replace('\\', "/"))
-            }
-            _ => return None,
-        };
-        path::file(&stored).ok().map(|_| self.of(stored.as_bytes()))
+        stored_path(text).map(|path| self.of(&path))
     }
 
     /// The key of the folder that `aside` stands for, for the files below a path. `None` if they lie there anyway.

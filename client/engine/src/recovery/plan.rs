@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::absent_disks::AbsentFolder;
 use super::computers::{List, LostComputer};
-use super::places::{Places, below, usual_home};
+use super::places::{Places, below, stored_path, usual_home};
 use crate::archive::size_of;
 use crate::computers::facts::lineage_of;
 use crate::computers::{LargeLoss, recent_losses};
 use crate::human;
-use crate::session::{Freshness, Session, SessionError, State, UnaskedLoss};
+use crate::session::{Choices, Freshness, Session, SessionError, State, UnaskedLoss};
+use crate::vault::gaps::{Gap, GapKind};
 use crate::vault::setup::Trail;
 
 /// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
@@ -68,6 +69,9 @@ pub struct Plan {
     #[serde(default)]
     unasked_loss: Option<UnaskedLoss>,
     pub(super) parts: Vec<Part>,
+    /// The folders of the nightly backup that were erased from it. They come back empty.
+    #[serde(default)]
+    pub(super) emptied: Vec<Vec<u8>>,
     /// The folders whose disks are waited for.
     #[serde(skip)]
     pub(super) absent: Vec<AbsentFolder>,
@@ -97,6 +101,32 @@ fn roots(list: &List, home: &[u8]) -> Vec<Vec<u8>> {
         paths.insert(0, home.to_vec());
     }
     paths
+}
+
+/// The folders that a nightly backup names but lacks, with no gap to explain it.
+async fn emptied_in(session: &Session, state: &State, computer: &LostComputer) -> Result<Vec<Vec<u8>>, SessionError> {
+    let main = computer.main();
+    let mut emptied = Vec::new();
+    if !computer.lists.iter().any(|list| list.kept == *main && list.is_whole) {
+        return Ok(emptied);
+    }
+    let reader = session.reader(&state.at(&main.snapshot));
+    let gaps = session.gaps(state, &main.snapshot).await;
+    for path in &main.snapshot.paths {
+        let explains = |gap: &Gap| gap.kind != GapKind::Erased && below(path, gap.path.as_bytes()).is_some();
+        if !gaps.all().iter().any(explains) && reader.lookup(path).await?.is_none() {
+            emptied.push(path.to_vec());
+        }
+    }
+    Ok(emptied)
+}
+
+/// The folders that a computer's nightly backup has, or gets back if an erasure is undone.
+fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
+    let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices.as_ref());
+    let choices = recorded.and_then(|text| serde_json::from_str::<Choices>(text).ok()).unwrap_or_default();
+    let dropped = choices.erased.iter().flat_map(|it| &it.dropped).filter_map(|it| stored_path(it.to_str()?));
+    computer.main().snapshot.paths.iter().map(|path| path.to_vec()).chain(dropped).collect()
 }
 
 /// A computer's recent large losses. It adds a sentence on each to the `notes`.
@@ -197,8 +227,14 @@ impl Plan {
                 human::short(newest)
             )
         }));
-        let (host, backup_ms, paths) =
-            (computer.host(), computer.last().snapshot.time_ms, parts.iter().map(|it| &it.path));
+        let emptied = Box::pin(emptied_in(session, state, computer)).await?;
+        notes.extend(emptied.iter().map(|path| {
+            format!("{} was erased from the backups. It comes back empty, and is backed up here.", human::name(path))
+        }));
+        let mut others = chosen_folders(computer);
+        others.retain(|path| parts.iter().all(|part| below(path, &part.path).is_none()));
+        let paths = parts.iter().map(|it| &it.path).chain(&others);
+        let (host, backup_ms) = (computer.host(), computer.last().snapshot.time_ms);
         let places = Places::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
         Ok(Self {
             host: host.into(),
@@ -213,6 +249,7 @@ impl Plan {
             unasked_loss: None,
             trail: computer.trail.clone(),
             parts,
+            emptied,
             absent,
             survivors: Vec::new(),
             superseded: Vec::new(),

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
+use potluck_engine::nightly::Profile;
 use serde_json::Value;
 
 use super::SequenceLife;
@@ -40,7 +41,20 @@ impl SequenceLife {
         let here = self.here.clone();
         let restored = self.restore(&["latest", "--host", here.host()]).await?;
         self.check_tree("the latest backup lacks a file", &here, &restored);
+        self.check_folders()?;
         self.check_answer().await
+    }
+
+    /// An undo may choose a folder again that a new computer has never had.
+    fn check_folders(&mut self) -> anyhow::Result<()> {
+        let may_be_absent = self.model.has_undone_erasure || self.model.has_had_loss;
+        for folder in Profile::nightly(&self.desk.vault)?.paths("paths")? {
+            let has_cause = may_be_absent && folder.parent() == Some(&self.home());
+            if !folder.exists() && !has_cause {
+                self.fault("the nightly backup waits for a folder without a cause", text(&folder));
+            }
+        }
+        Ok(())
     }
 
     async fn restore(&mut self, choice: &[&str]) -> anyhow::Result<FileTree> {

@@ -52,6 +52,7 @@ pub(super) struct VaultModel {
     in_club: BTreeSet<u64>,
     in_copy: BTreeSet<u64>,
     pub(super) has_had_loss: bool,
+    pub(super) has_undone_erasure: bool,
 }
 
 fn month(time_ms: u64) -> jiff::civil::Date {
@@ -95,6 +96,8 @@ impl VaultModel {
     }
 
     pub(super) fn undo(&mut self, since_ms: u64, is_partial: bool) {
+        let undoes = self.files_mut().any(|file| file.erased_ms >= Some(since_ms));
+        self.has_undone_erasure |= undoes;
         for file in self.files_mut().filter(|file| file.erased_ms >= Some(since_ms)) {
             file.erased_ms = None;
             file.is_in_doubt |= is_partial;
