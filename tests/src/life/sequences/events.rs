@@ -14,7 +14,7 @@ use super::files::{FOLDERS, FileTree, FileVersion, read_tree};
 use super::model::DAY_MS;
 use super::{MACHINES, STRONG_SCHEME, SequenceEvent, SequenceLife, WEAK_SCHEME};
 use crate::life::members::text;
-use crate::life::processes::field;
+use crate::life::processes::{field, objects};
 
 /// A part of a kept folder, a whole one, and a part of the disk.
 const ERASABLE: [&str; 3] = ["Papers/Scans", "Photos", "disk/Slides"];
@@ -135,12 +135,23 @@ impl SequenceLife {
         let stored = self.model.latest_tree(self.here.host());
         let folders = ERASABLE.into_iter().filter(|folder| stored.keys().any(|path| path.starts_with(folder)));
         let Some(folder) = folders.choose(&mut self.rng) else { return Ok(false) };
-        self.run_erasure(folder).await?;
+        if self.run_erasure(folder).await?.err.contains("accept those gaps") {
+            self.accept_unrecovered().await?;
+            self.run_erasure(folder).await?;
+        }
         self.model.erase(folder.as_ref(), now_ms);
         self.here.choice.erased.push((folder, now_ms));
         self.change_seats()?;
         self.check_answer().await?;
         Ok(true)
+    }
+
+    async fn accept_unrecovered(&mut self) -> anyhow::Result<()> {
+        let listed = self.desk.attempt(&["gaps"]).await?;
+        for gap in objects(&listed).iter().filter(|gap| gap["kind"] == "unrecovered") {
+            self.desk.attempt(&["gaps", "--accept", gap["path"].as_str().context("no path")?]).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn run_erasure(&mut self, folder: &str) -> anyhow::Result<Exit> {

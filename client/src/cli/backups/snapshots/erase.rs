@@ -80,7 +80,13 @@ impl<'a> Erasing<'a> {
     pub(crate) async fn run(&self, context: &Context<'_>, now: bool) -> anyhow::Result<(Erased, Vec<String>)> {
         let vault = self.session.folder();
         self.session.may_remove()?;
-        ensure!(Recovery::unfinished(vault).is_none(), "a recovery still needs these backups. Nothing was erased");
+        if let Some(recovery) = Recovery::unfinished(vault) {
+            let way_out = match recovery.ended_ms.is_some() && !recovery.is_provisional() {
+                true => "If you can do without the files that 'potluck gaps' lists, accept those gaps, and try again",
+                false => "Try again when 'potluck recover' has ended",
+            };
+            anyhow::bail!("a recovery still needs these backups. Nothing was erased. {way_out}");
+        }
         // A backup that is running would build on a snapshot that has the path.
         let turn = AgentFolder::of(&context.home).turn(vault).ok();
         let _turn = turn.context("a backup is running, so nothing was erased. Try again after it")?;
