@@ -48,6 +48,7 @@ use self::spinning::{Head, Spinning};
 use crate::cluster::{Device, SimCluster};
 use crate::homes::UPLINK;
 use crate::sim::Network;
+use crate::turn::FixedFolder;
 
 /// Files in the vault at its full size.
 pub const FILES: u64 = 2_000_000;
@@ -92,6 +93,7 @@ pub struct Family {
     stripes: Vec<Arc<Stripe>>,
     /// The folder that the nightly device backs up.
     pictures: PathBuf,
+    _home: FixedFolder,
     /// A snapshot's tree with as many files, which restore without a request.
     notes: Root,
     /// When the week's housekeeping is to begin, which also picks its sample.
@@ -144,7 +146,9 @@ impl Family {
         let (owner, sheet) =
             Session::create(&laptop.environment(), laptop.owner.clone(), &token, Protection::Bare, Some(scheme))
                 .await?;
-        let (pictures, week_ms) = (cluster.new_folder()?, owner.now_ms() + 7 * DAY_MS);
+        let home = FixedFolder::take(&format!("family-{seed}-{files}-{lists:?}"))?;
+        let pictures = home.path().join("pictures");
+        let week_ms = owner.now_ms() + 7 * DAY_MS;
 
         let key = sheet.secret.device("the archive's author");
         let cert = DeviceCert::issue(&sheet.secret.signing(), key.public().into(), Rights::ALL, 0, 0);
@@ -164,7 +168,7 @@ impl Family {
         let stripes = std::mem::take(&mut archive.stripes);
         drop(archive);
 
-        let family = Self { cluster, heads, laptop, stripes, pictures, notes, week_ms };
+        let family = Self { cluster, heads, laptop, stripes, pictures, _home: home, notes, week_ms };
         let (nightly, _) =
             Session::join_vault(&family.laptop.environment(), family.laptop.nightly(), &token, Protection::Bare)
                 .await?;

@@ -25,7 +25,6 @@ pub mod year;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Once;
 use std::time::Duration;
@@ -48,7 +47,7 @@ pub use self::report::{Fault, Report, Tally};
 use self::script::{Blow, Event, Script, Whom};
 pub use self::shrink::shrink;
 use crate::sim::{self, NetConfig, Network};
-use crate::turn::Turn;
+use crate::turn::FixedFolder;
 
 /// The time without an event after which answers must be exact.
 const CALM: Duration = Duration::from_secs(60);
@@ -121,32 +120,13 @@ fn simulate<T: Send, F: Future<Output = T>>(
     longest: Duration,
     live: impl FnOnce(Network, PathBuf) -> F + Send,
 ) -> std::io::Result<Option<T>> {
-    let name = format!("{kind}-{seed}");
-    let _turn = Turn::take(&name)?;
-    let files = empty_folder(&name)?;
+    let files = FixedFolder::take(&format!("{kind}-{seed}"))?;
     count_panics();
-    let life = |network| async { LocalSet::new().run_until(live(network, files.clone())).await };
+    let life = |network| async { LocalSet::new().run_until(live(network, files.path().into())).await };
     let run = || Some(sim::run(seed, NetConfig::homes(), longest, life)).filter(|_| PANICS.get() == 0);
     let lived =
         thread::scope(|scope| thread::Builder::new().stack_size(STACK).spawn_scoped(scope, run).map(|it| it.join()))?;
-    fs::remove_dir_all(&files)?;
     Ok(lived.ok().flatten())
-}
-
-/// The folder for a life's files. Snapshots record its path, so that is the same in every run and for every user.
-fn empty_folder(name: &str) -> std::io::Result<PathBuf> {
-    let renew = |path: String| {
-        if fs::exists(&path)? {
-            fs::remove_dir_all(&path)?;
-        }
-        fs::create_dir(&path).map(|()| PathBuf::from(path))
-    };
-    let usual = format!("/tmp/potluck-{name}");
-    renew(usual.clone()).or_else(|error| {
-        // An interrupted run of another user has left it.
-        eprintln!("{usual} cannot be emptied ({error}). This life may differ from other runs of its seed.");
-        renew(format!("{usual}-{}", rustix::process::geteuid().as_raw()))
-    })
 }
 
 /// The runtime swallows the panics of tasks that nobody joins.

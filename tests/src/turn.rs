@@ -1,10 +1,12 @@
 //! Lets tests take turns with what a machine has only once, such as a fixed port or path.
 
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Longest wait for a turn. Several long tests may come first, on a busy machine.
@@ -55,6 +57,46 @@ impl Turn {
                 Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
                 Err(_) => return Err(io::Error::new(ErrorKind::TimedOut, format!("another test keeps {name}"))),
             }
+        }
+    }
+}
+
+/// An empty folder whose path is the same in every run and for every user. Snapshots record that path, so a random one
+/// would keep a seed from repeating. The folder is removed when this is dropped.
+#[derive(Debug)]
+pub(crate) struct FixedFolder {
+    path: PathBuf,
+    _turn: Turn,
+}
+
+impl FixedFolder {
+    /// Waits until no other test has the folder of this name.
+    pub(crate) fn take(name: &str) -> io::Result<Self> {
+        let turn = Turn::take(name)?;
+        let renew = |path: String| {
+            if fs::exists(&path)? {
+                fs::remove_dir_all(&path)?;
+            }
+            fs::create_dir(&path).map(|()| PathBuf::from(path))
+        };
+        let usual = format!("/tmp/potluck-{name}");
+        let path = renew(usual.clone()).or_else(|error| {
+            // An interrupted run of another user has left it.
+            eprintln!("{usual} cannot be emptied ({error}). This run may differ from others of its seed.");
+            renew(format!("{usual}-{}", rustix::process::geteuid().as_raw()))
+        })?;
+        Ok(Self { path, _turn: turn })
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for FixedFolder {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_dir_all(&self.path) {
+            eprintln!("{} cannot be removed: {error}", self.path.display());
         }
     }
 }

@@ -326,6 +326,6 @@ fn make_file(folder: &Path, number: u64) -> Result<Option<Change>> {
     if !(number + 1).is_multiple_of(FILES_IN_FOLDER) {
         return Ok(None);
     }
-    File::open(folder.join(album))?.set_modified(time)?;
-    Ok(Some((key(folder, album), Some(modified(Entry::dir())))))
+    // A simulated machine dates every folder 1970. With any other time, the first night would rewrite the whole tree.
+    Ok(Some((key(folder, album), Some(Entry { mode: 0o755, mtime_ns: 0, ..Entry::dir() }))))
 }
