@@ -9,6 +9,7 @@ mod departure;
 mod notify;
 pub(crate) mod poll;
 pub(crate) mod rebuild;
+mod retrial;
 pub mod survey;
 
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Shards that a node claimed and did not prove. They count as missing until it does.
 //!
-//! So does a shard that a node fails to revive from its trash. The node is challenged once more before a rebuild, since
-//! it may have the shard again.
+//! So does a shard that a node fails to revive from its trash. The node is asked for the whole shard before a rebuild,
+//! since it may have the shard again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::census::{Answers, live_indices};
+use crate::policy::census::live_indices;
 use crate::store::{ShardKey, StoreError};
 
 /// Random places at which a node must prove a shard before another copy is dropped.
@@ -84,9 +84,6 @@ pub(super) async fn challenge_by(
     if result != AuditResult::Unanswered {
         core.scores.audited(node, result == AuditResult::Passed);
     }
-    if result == AuditResult::Passed {
-        core.failed_audits.remove(&stripe, node, index);
-    }
     if result == AuditResult::Failed {
         core.failed_audits.add(stripe, node, index);
         // The remembered holders are now wrong, so the stripe needs another look.
@@ -123,27 +120,3 @@ pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
 
 /// Timeout for a call about one shard, not counting the transfer of its bytes.
 pub(super) const CALL_DEADLINE: Duration = Duration::from_secs(10);
-
-/// Stops counting the claims that have failed an audit. With `retry` each node may first prove its shard again.
-pub(super) async fn discount(core: &Arc<Core>, view: &View, answers: &mut Answers, retry: bool) {
-    // A node that times out is not waited for twice.
-    let mut silent = core.scores.excluded();
-    for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
-        for (node, index) in core.failed_audits.of(stripe) {
-            if !census.claims(&node, index) {
-                if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
-                    core.failed_audits.remove(stripe, node, index);
-                }
-                continue;
-            }
-            if retry && !silent.contains(&node) {
-                match challenge(core, view, *stripe, node, index).await {
-                    AuditResult::Passed => continue,
-                    AuditResult::Failed => {}
-                    AuditResult::Unanswered => _ = silent.insert(node),
-                }
-            }
-            census.disbelieve(node, index);
-        }
-    }
-}

@@ -300,31 +300,7 @@ impl Round<'_> {
                 core.executor.run(move || shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
             return read.ok()?.ok().map(|read| read.data);
         }
-        let peer = view.peer(&node)?;
-        let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
-        while had < whole {
-            let length = stretch(whole - had, core.since_client());
-            core.pace_for(shard_cost(length), urgent).await;
-            let call = request::Kind::GetShard(wire::GetShard {
-                header_only: false,
-                stripe: Bytes::copy_from_slice(stripe.as_bytes()),
-                index: Some(index as u32),
-                offset: had as u64,
-                length: length as u64,
-            });
-            let asked = Instant::now();
-            let answer = core.endpoint.call(&peer, call, Vec::new(), left).await;
-            left = left.saturating_sub(asked.elapsed());
-            let (_, piece) = answer.inspect_err(|error| self.slow.note(node, error)).ok()?;
-            if piece.len() != length {
-                tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
-                ask_to_check(core, view, stripe, node, index).await;
-                return None;
-            }
-            had += length;
-            pieces.push(piece);
-        }
-        Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
+        download(core, view, self.slow, header, (node, index), urgent).await
     }
 
     /// Places each rebuilt shard on the first target that takes it. `began` is the start of the repair, for the log.
@@ -408,6 +384,52 @@ async fn rebuild(
         Ok::<_, CodecError>(checked.collect())
     });
     Ok(rebuilt.await??)
+}
+
+/// Fetches a shard from another node. Verifies only its length.
+async fn download(
+    core: &Arc<Core>,
+    view: &View,
+    slow: &Slow,
+    header: &SignedHeader,
+    (node, index): (NodeId, usize),
+    urgent: bool,
+) -> Option<Bytes> {
+    let stripe = header.id();
+    let whole = header.shard_len as usize;
+    let peer = view.peer(&node)?;
+    let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
+    while had < whole {
+        let length = stretch(whole - had, core.since_client());
+        core.pace_for(shard_cost(length), urgent).await;
+        let call = request::Kind::GetShard(wire::GetShard {
+            header_only: false,
+            stripe: Bytes::copy_from_slice(stripe.as_bytes()),
+            index: Some(index as u32),
+            offset: had as u64,
+            length: length as u64,
+        });
+        let asked = Instant::now();
+        let answer = core.endpoint.call(&peer, call, Vec::new(), left).await;
+        left = left.saturating_sub(asked.elapsed());
+        let (_, piece) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
+        if piece.len() != length {
+            tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
+            ask_to_check(core, view, stripe, node, index).await;
+            return None;
+        }
+        had += length;
+        pieces.push(piece);
+    }
+    Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
+}
+
+/// Whether a node delivers all of a shard, with the right bytes. That costs less than to rebuild the shard.
+pub(super) async fn is_whole_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    let Ok(Ok(header)) = core.blocking(move |core| core.store.header(&stripe)).await else { return false };
+    let Some(bytes) = download(core, view, &Slow::default(), &header, (node, index), false).await else { return false };
+    let is_sound = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
+    core.executor.run(is_sound).await.unwrap_or(false)
 }
 
 /// The node and index of each sibling that does not match its hash in the header.

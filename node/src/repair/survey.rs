@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use self::pass::{Passed, inventoried, trusts_inventory};
 use self::shedding::Shedding;
 use self::steps::RunningRepairs;
-use super::{challenge, notify, poll, rebuild};
+use super::{notify, poll, rebuild, retrial};
 use crate::core::Core;
 use crate::metrics::label::Loop;
 use crate::policy::agenda::{BATCH, Cause};
@@ -217,7 +217,7 @@ impl<'a> Survey<'a> {
             poll::ask_everybody(core, &at.view, &mut answers, &short).await;
         }
         ledger.complete(&at, &mut answers);
-        challenge::discount(core, &at.view, &mut answers, cause == Cause::Repair).await;
+        retrial::discount(core, &at.view, &mut answers, cause == Cause::Repair).await;
         poll::ask_evicted(core, &at.view, &mut answers).await;
         ledger.assess(&Situation { view: at.view, ..core.situation() }, cause, answers)
     }

@@ -1,0 +1,39 @@
+//! Claims that have failed an audit. One counts again only after its node has shown the whole shard.
+//!
+//! A further audit would not do: a node that lacks a small part of the shard would pass it by luck.
+
+use std::sync::Arc;
+
+use super::challenge::challenge;
+use super::rebuild::is_whole_with;
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::AuditResult;
+use crate::policy::census::Answers;
+
+/// Stops counting the claims that have failed an audit. With `retry` each node may first show its shard.
+pub(super) async fn discount(core: &Arc<Core>, view: &View, answers: &mut Answers, retry: bool) {
+    // A node that times out, or fails to deliver, is not waited for twice.
+    let mut silent = core.scores.excluded();
+    for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
+        for (node, index) in core.failed_audits.of(stripe) {
+            if !census.claims(&node, index) {
+                if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
+                    core.failed_audits.remove(stripe, node, index);
+                }
+                continue;
+            }
+            if retry && !silent.contains(&node) {
+                match challenge(core, view, *stripe, node, index).await {
+                    AuditResult::Passed if is_whole_with(core, view, *stripe, node, index).await => {
+                        core.failed_audits.remove(stripe, node, index);
+                        continue;
+                    }
+                    AuditResult::Failed => {}
+                    AuditResult::Passed | AuditResult::Unanswered => _ = silent.insert(node),
+                }
+            }
+            census.disbelieve(node, index);
+        }
+    }
+}
