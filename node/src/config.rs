@@ -185,7 +185,7 @@ pub struct Settings {
     #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
     pub repair_lazy_after: Option<Span>,
-    /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 3d
+    /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 30d
     #[arg(long, env = variable("POTLUCK_LOST_AFTER"), value_name = "TIME")]
     #[serde(deserialize_with = "values::parsed", alias = "lost-after")]
     pub lost_after: Option<Span>,
@@ -301,7 +301,8 @@ impl Settings {
             helper_budget: Some(ByteSize(100_000_000_000)),
             // A long weekend. With less, a cluster of home machines needlessly rebuilds most of its data every day.
             repair_lazy_after: Some(Span(3 * DAY)),
-            lost_after: Some(Span(3 * DAY)),
+            // Longer than a holiday. Repair does not wait for it.
+            lost_after: Some(Span(30 * DAY)),
             trash_time: Some(Span(7 * DAY)),
             survey_interval: Some(Span(MINUTE)),
             scrub_time: Some(Span(SCRUB_TIME)),

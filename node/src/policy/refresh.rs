@@ -8,6 +8,9 @@ use tokio::time::Instant;
 /// How often per `lost_after` each stripe is refreshed by one of its holders.
 const REFRESHES: u32 = 6;
 
+/// A longer `lost_after` does not make the refreshes rarer than this.
+const LONGEST_PERIOD: Duration = Duration::from_secs(12 * 3600);
+
 /// Fewest survey intervals between two refreshes of a stripe.
 const REFRESH_PASSES: u32 = 10;
 
@@ -16,7 +19,7 @@ const OTHERS: u32 = 6;
 
 /// The time in which each stripe is refreshed once.
 pub(crate) fn period(lost_after: Duration, interval: Duration) -> Duration {
-    (lost_after / REFRESHES).max(interval * REFRESH_PASSES)
+    (lost_after / REFRESHES).min(LONGEST_PERIOD).max(interval * REFRESH_PASSES)
 }
 
 /// A window that slides over the stripe ids, one step per pass.

@@ -53,7 +53,7 @@ const PEERS_LIMIT: usize = 1 << 20;
 
 /// The file's name in the data folder, and the newest version of its format.
 const FILE: &str = "peers";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 
 /// How far a peer is trusted with shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +97,7 @@ struct Peer {
 pub struct Absence {
     /// The generation of its record throughout the absence. Each start raises it.
     pub generation: u64,
-    /// The length, in the observer's running time.
+    /// The length, up to the observer's last check.
     pub time: Duration,
 }
 
@@ -145,7 +145,11 @@ impl Peer {
 
 /// The scores of all peers.
 #[derive(Debug, Default)]
-pub struct Scores(Mutex<BTreeMap<NodeId, Peer>>);
+pub struct Scores {
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    /// When the absences were last checked, in milliseconds since 1970.
+    checked_ms: Mutex<Option<u64>>,
+}
 
 impl Scores {
     /// Records whether a peer proved a shard that it claimed.
@@ -155,7 +159,7 @@ impl Scores {
 
     /// Records that a peer has lost its shards, as its new lineage shows.
     pub fn lost(&self, node: NodeId) {
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         let past = &mut peers.entry(node).or_default().past;
         past.push_back(Window::Lost);
         past.drain(..past.len().saturating_sub(WINDOWS));
@@ -163,15 +167,15 @@ impl Scores {
 
     /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
     pub fn evaded(&self, node: NodeId, now: Instant) {
-        let last = self.0.lock().entry(node).or_default().evaded;
+        let last = self.peers.lock().entry(node).or_default().evaded;
         if last.is_none_or(|last| now.saturating_duration_since(last) >= EVASION_PAUSE) {
             self.count(node, 0.0, EVASION);
-            self.0.lock().entry(node).or_default().evaded = Some(now);
+            self.peers.lock().entry(node).or_default().evaded = Some(now);
         }
     }
 
     fn count(&self, node: NodeId, passed: f64, failed: f64) {
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         let peer = peers.entry(node).or_default();
         let before = peer.trust();
         peer.audited(passed, failed);
@@ -184,7 +188,7 @@ impl Scores {
     /// Samples which members are up at this running time, and forgets all other nodes.
     pub fn saw(&self, members: impl IntoIterator<Item = (NodeId, bool)>, running_ms: u64) {
         let window = running_ms / WINDOW.as_millis() as u64;
-        let mut peers = self.0.lock();
+        let mut peers = self.peers.lock();
         let mut before = std::mem::take(&mut *peers);
         for (node, up) in members {
             let mut peer = before.remove(&node).unwrap_or_default();
@@ -196,18 +200,18 @@ impl Scores {
     /// How far a peer is trusted.
     #[must_use]
     pub fn trust(&self, node: &NodeId) -> Trust {
-        self.0.lock().get(node).map_or(Trust::Full, Peer::trust)
+        self.peers.lock().get(node).map_or(Trust::Full, Peer::trust)
     }
 
     /// Fraction of the time that a peer is up; a half if little is known.
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> f64 {
-        self.0.lock().get(node).map_or(0.5, Peer::presence)
+        self.peers.lock().get(node).map_or(0.5, Peer::presence)
     }
 
     /// The mean uptime of the club's machines, with this node's `own` if that is measured.
     pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
-        let seen = Vec::from_iter(self.0.lock().values().map(Peer::seen).filter(|(there, _)| *there > 0));
+        let seen = Vec::from_iter(self.peers.lock().values().map(Peer::seen).filter(|(there, _)| *there > 0));
         let sum: f64 = seen.iter().map(|(there, away)| *there as f64 / (there + away) as f64).sum();
         ((sum + own.unwrap_or(1.0)) / (seen.len() + 1) as f64).max(LEAST_USUAL_UPTIME)
     }
@@ -217,7 +221,7 @@ impl Scores {
     ///
     /// A newcomer has a week on credit. One that `owes_proof` and is never found to hold a shard has that for a month.
     pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
-        let peers = self.0.lock();
+        let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return CREDIT };
         let ((there, away), audits) = (peer.seen(), peer.passed + peer.failed);
         let unseen = WINDOWS_MIN.saturating_sub(there + away) as f64;
@@ -233,7 +237,7 @@ impl Scores {
 
     /// Whether a peer was away for about this long at a stretch, within the time that is [`REMEMBERED`].
     pub(super) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
-        let (peers, mut run) = (self.0.lock(), Duration::ZERO);
+        let (peers, mut run) = (self.peers.lock(), Duration::ZERO);
         peers.get(node).into_iter().flat_map(|peer| &peer.past).any(|window| {
             run = if *window == Window::Away { run + WINDOW } else { Duration::ZERO };
             run >= time.max(WINDOW)
@@ -243,7 +247,7 @@ impl Scores {
     /// The peers that are not fully trusted.
     #[must_use]
     pub fn doubted(&self) -> BTreeMap<NodeId, Trust> {
-        let peers = self.0.lock();
+        let peers = self.peers.lock();
         let trusts = peers.iter().map(|(node, peer)| (*node, peer.trust()));
         trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
     }
@@ -251,7 +255,7 @@ impl Scores {
     /// The peers that are distrusted for failed audits. Further audits may clear them.
     #[must_use]
     pub fn failing(&self) -> BTreeSet<NodeId> {
-        let peers = self.0.lock();
+        let peers = self.peers.lock();
         let failing = peers.iter().filter(|(_, peer)| peer.failed > SUSPECT_FROM * (peer.passed + peer.failed));
         failing.map(|(node, _)| *node).collect()
     }
@@ -265,7 +269,7 @@ impl Scores {
     /// The absences last given to [`Scores::set_absences`].
     #[must_use]
     pub fn absences(&self) -> BTreeMap<NodeId, Absence> {
-        let peers = self.0.lock();
+        let peers = self.peers.lock();
         let away = peers.iter().filter(|(_, peer)| !peer.absence.time.is_zero());
         away.map(|(node, peer)| (*node, peer.absence)).collect()
     }
@@ -273,33 +277,41 @@ impl Scores {
     /// When a peer with this record generation went away; `now` if this node has not noticed.
     #[must_use]
     pub fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
-        let absence = self.0.lock().get(node).map(|peer| peer.absence);
+        let absence = self.peers.lock().get(node).map(|peer| peer.absence);
         let absence = absence.filter(|absence| Some(absence.generation) == generation);
         absence.and_then(|absence| now.checked_sub(absence.time)).unwrap_or(now)
     }
 
     /// Stores the absences, so that they survive a restart.
     pub fn set_absences(&self, away: &BTreeMap<NodeId, Absence>) {
-        for (node, peer) in self.0.lock().iter_mut() {
+        for (node, peer) in self.peers.lock().iter_mut() {
             peer.absence = away.get(node).copied().unwrap_or_default();
         }
+    }
+
+    /// When the absences were last checked, if that is known.
+    pub(crate) fn checked_ms(&self) -> Option<u64> {
+        *self.checked_ms.lock()
+    }
+
+    pub(crate) fn set_checked_ms(&self, checked_ms: Option<u64>) {
+        *self.checked_ms.lock() = checked_ms;
     }
 
     /// Reads the scores saved in `folder`. They start empty if the file is missing or damaged.
     pub fn read(folder: &Path) -> io::Result<Self> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(Self::default()) };
-        let peers = decode(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the peers' scores are damaged: all peers are trusted again");
-            BTreeMap::new()
-        });
-        Ok(Self(Mutex::new(peers)))
+        let read = decode(&bytes);
+        let warn =
+            |error: &DecodeError| tracing::warn!(%error, "the peers' scores are damaged: all peers are trusted again");
+        Ok(read.inspect_err(warn).unwrap_or_default())
     }
 
     /// Saves the scores. They are durable on return.
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         {
-            let peers = self.0.lock();
+            let peers = self.peers.lock();
             encoder.u16(VERSION).varint(peers.len() as u64);
             for (node, peer) in &*peers {
                 let past: Vec<u8> = peer.past.iter().map(|window| *window as u8).collect();
@@ -308,6 +320,7 @@ impl Scores {
                 encoder.u64(peer.absence.generation).u64(peer.absence.time.as_secs());
             }
         }
+        encoder.u64(self.checked_ms().unwrap_or(0));
         durable::replace(&folder.join(FILE), encoder.as_slice())
     }
 }
@@ -317,9 +330,9 @@ fn thousandths(sum: f64) -> u32 {
     (sum * 1000.0).round() as u32
 }
 
-fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Peer>, DecodeError> {
+fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
     let mut decoder = Decoder::new(bytes);
-    decoder.version("peers", VERSION)?;
+    let version = decoder.version("peers", VERSION)?;
     let mut peers = BTreeMap::new();
     for _ in 0..decoder.count("peers", PEERS_LIMIT)? {
         let node = decoder.id("node")?;
@@ -337,8 +350,9 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Peer>, DecodeError> {
         let (passed, failed) = (f64::from(passed) / 1000.0, f64::from(failed) / 1000.0);
         peers.insert(node, Peer { passed, failed, window, looks, there, past, absence, evaded: None });
     }
+    let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
     decoder.finish()?;
-    Ok(peers)
+    Ok(Scores { peers: Mutex::new(peers), checked_ms: Mutex::new(Some(checked_ms).filter(|ms| *ms > 0)) })
 }
 
 #[cfg(test)]
@@ -432,7 +446,7 @@ mod tests {
         // Unobserved time does not count, and non-members are forgotten.
         assert_eq!(days(&new, 400, 1, |_| false), Trust::Full);
         new.saw([], 0);
-        assert!(new.0.lock().is_empty());
+        assert!(new.peers.lock().is_empty());
     }
 
     #[test]
@@ -450,21 +464,25 @@ mod tests {
     #[test]
     fn it_is_written_down() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(Scores::read(folder.path()).unwrap().0.lock().is_empty());
+        assert!(Scores::read(folder.path()).unwrap().peers.lock().is_empty());
         let scores = Scores::default();
         audits(&scores, false, 5);
         days(&scores, 0, 9, |hour| hour % 24 < 3);
         scores.lost(PEER);
         let away = BTreeMap::from([(PEER, Absence { generation: 3, time: Duration::from_secs(7) })]);
         scores.set_absences(&away);
+        scores.set_checked_ms(Some(9));
         scores.write(folder.path()).unwrap();
         let read = Scores::read(folder.path()).unwrap();
-        assert_eq!(read.absences(), away);
-        let (mut read, written) = (read.0.lock()[&PEER].clone(), scores.0.lock()[&PEER].clone());
+        assert_eq!((read.absences(), read.checked_ms()), (away.clone(), Some(9)));
+        let bytes = std::fs::read(folder.path().join(FILE)).unwrap();
+        let of_version_2 = decode(&[&[2, 0], &bytes[2..bytes.len() - 8]].concat()).unwrap();
+        assert_eq!((of_version_2.absences(), of_version_2.checked_ms()), (away, None));
+        let (mut read, written) = (read.peers.lock()[&PEER].clone(), scores.peers.lock()[&PEER].clone());
         assert!((read.failed - written.failed).abs() < 1e-3);
         read.failed = written.failed;
         assert_eq!(read, written);
         std::fs::write(folder.path().join(FILE), b"\x01\x00\xff").unwrap();
-        assert!(Scores::read(folder.path()).unwrap().0.lock().is_empty());
+        assert!(Scores::read(folder.path()).unwrap().peers.lock().is_empty());
     }
 }

@@ -1,8 +1,8 @@
 //! Votes on absent nodes: after `lost_after` their witnesses declare them lost, and the ring drops them.
 //!
-//! Repair never waits for this. It only changes where shards belong, so it can be cautious. A node without a majority
-//! may be the absent one itself, and does not count that time. At most a tenth of the ring is declared lost per day.
-//! Absences survive a restart, since many witnesses are switched off at night.
+//! Repair never waits for this. It only changes where shards belong, so it can be cautious. At most a tenth of the ring
+//! is declared lost per day. An absence counts by date, since many witnesses are off for most of the day. A witness that
+//! was off, or has reached no majority, first waits a while for news of a return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,8 +24,13 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const A_DAY: Duration = Duration::from_secs(86_400);
 const ONE_IN: usize = 10;
 
-/// A process must itself see a node absent for `lost_after` divided by this. By then it would have heard of a return.
+/// After a gap in its checks, a witness must itself see a node absent for `lost_after` divided by this, and at most for
+/// [`OWN_TIME`]. By then it would have heard of a return.
 const OWN_PART: u32 = 24;
+const OWN_TIME: Duration = Duration::from_secs(3600);
+
+/// A longer gap counts as this long. The clock may be wrong, or the witness was the one on holiday.
+const LONGEST_GAP: Duration = Duration::from_secs(7 * 86_400);
 
 /// Nodes whose absences differ by less than this went together, as in a power cut. Witnesses may have noticed them in
 /// any order.
@@ -41,63 +46,88 @@ struct Seen {
     ring: usize,
     /// Whether this node reaches a majority of them.
     reaches_most: bool,
+    /// Milliseconds since 1970.
+    now_ms: u64,
 }
 
 impl Seen {
-    fn of(view: &View) -> Self {
+    fn of(view: &View, now_ms: u64) -> Self {
         let away = view.table.electors().filter(|node| !view.is_up(node));
         let away = away.filter_map(|node| Some((node, view.table.record(&node)?.generation)));
         let all = view.table.records().map(|record| record.node());
         let lost = all.filter(|node| view.table.standing(node) == Some(Standing::Lost));
-        Self { away: away.collect(), lost: lost.collect(), ring: view.ring.len(), reaches_most: view.majority() }
+        Self {
+            away: away.collect(),
+            lost: lost.collect(),
+            ring: view.ring.len(),
+            reaches_most: view.majority(),
+            now_ms,
+        }
     }
 }
 
-/// How long each node has been away or declared lost, in the time that this node could observe.
+/// How long each node has been away, and for how long it has been declared lost or been due for that.
 #[derive(Debug, Default)]
 struct Absences {
     away: BTreeMap<NodeId, Absence>,
     lost: BTreeMap<NodeId, Duration>,
+    /// The date of the last check that reached a majority, in milliseconds since 1970.
+    checked_ms: Option<u64>,
+    /// The last check was such a one, and this process has made it.
+    is_watching: bool,
     looked: bool,
 }
 
 impl Absences {
     /// Resumes from an earlier process's counts.
-    fn after(mut away: BTreeMap<NodeId, Absence>, lost_after: Duration) -> Self {
-        let most = lost_after - lost_after / OWN_PART;
-        away.values_mut().for_each(|absence| absence.time = absence.time.min(most));
-        Self { away, ..Self::default() }
+    fn after(away: BTreeMap<NodeId, Absence>, checked_ms: Option<u64>) -> Self {
+        Self { away, checked_ms, ..Self::default() }
     }
 
-    /// Takes in a check, `passed` after the previous one. Returns the nodes to vote lost now.
+    /// Adds the time since the last check that reached a majority.
+    fn count(&mut self, seen: &Seen, passed: Duration, lost_after: Duration) {
+        let watched = if self.is_watching { passed } else { Duration::ZERO };
+        let by_date = Duration::from_millis(self.checked_ms.map_or(0, |ms| seen.now_ms.saturating_sub(ms)));
+        let gap = by_date.saturating_sub(watched).min(LONGEST_GAP);
+        let has_gap = !self.is_watching || gap > INTERVAL;
+        let most = if has_gap { lost_after - OWN_TIME.min(lost_after / OWN_PART) } else { Duration::MAX };
+        // A new record shows that the node ran meanwhile, unseen by this one.
+        self.away.retain(|node, absence| seen.away.get(node) == Some(&absence.generation));
+        for absence in self.away.values_mut() {
+            absence.time = absence.time.saturating_add(watched + gap).min(most);
+        }
+        for (&node, &generation) in &seen.away {
+            self.away.entry(node).or_insert(Absence { generation, time: Duration::ZERO });
+        }
+        self.checked_ms = Some(seen.now_ms);
+    }
+
+    /// Takes in a check, `passed` of running time after the previous one. Returns the nodes to vote lost now.
     fn follow(&mut self, seen: &Seen, passed: Duration, lost_after: Duration) -> Vec<NodeId> {
         if seen.reaches_most {
-            // A new record shows that the node ran meanwhile, unseen by this one.
-            self.away.retain(|node, absence| seen.away.get(node) == Some(&absence.generation));
-            for (&node, &generation) in &seen.away {
-                let begun = Absence { generation, time: Duration::ZERO };
-                self.away.entry(node).and_modify(|absence| absence.time += passed).or_insert(begun);
-            }
+            self.count(seen, passed, lost_after);
         }
+        self.is_watching = seen.reaches_most;
         self.lost.values_mut().for_each(|time| *time += passed);
         // A node that is already lost at the first check does not count for today.
         let before = if self.looked { Duration::ZERO } else { A_DAY };
         self.looked = true;
         seen.lost.iter().for_each(|node| _ = self.lost.entry(*node).or_insert(before));
-        // A node that got too few votes may be voted on again.
-        self.lost.retain(|node, time| *time < A_DAY || seen.lost.contains(node));
+        // A node that got too few votes stays here, or it would take the place of the next one every day.
+        self.lost.retain(|node, time| *time < A_DAY || seen.lost.contains(node) || self.away.contains_key(node));
         if !seen.reaches_most {
             return Vec::new();
         }
         let today = self.lost.values().filter(|time| **time < A_DAY).count();
         let most = (seen.ring / ONE_IN).max(1);
-        let untold = self.next_to_lose(most.saturating_sub(today), lost_after);
-        // Also vote at once on nodes that are already lost: as members join, the earlier votes may become too few.
-        let mut told: Vec<NodeId> = self.away.keys().filter(|node| seen.lost.contains(node)).copied().collect();
         // Count each node once, even if this node is not its witness.
-        self.lost.extend(untold.iter().map(|node| (*node, Duration::ZERO)));
-        told.extend(untold);
-        told
+        let due = self.next_to_lose(most.saturating_sub(today), lost_after);
+        self.lost.extend(due.into_iter().map(|node| (node, Duration::ZERO)));
+        // Earlier votes are repeated: as members join, they may become too few, and this node may become a witness.
+        let is_told = |(node, absence): &(&NodeId, &Absence)| {
+            seen.lost.contains(node) || (self.lost.contains_key(node) && absence.time >= lost_after)
+        };
+        self.away.iter().filter(is_told).map(|(node, _)| *node).collect()
     }
 
     /// Picks at most `count` nodes that have been away for `lost_after`.
@@ -133,7 +163,7 @@ fn second_earlier_votes(core: &Core) {
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     second_earlier_votes(&core);
     let lost_after = core.config.lost_after;
-    let mut absences = Absences::after(core.scores.absences(), lost_after);
+    let mut absences = Absences::after(core.scores.absences(), core.scores.checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
     let mut last = core.uptime();
     loop {
@@ -144,7 +174,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         let (view, passed) = (core.membership.view(), core.uptime().saturating_sub(last));
         last += passed;
-        for node in absences.follow(&Seen::of(&view), passed, lost_after) {
+        for node in absences.follow(&Seen::of(&view, (core.clock)()), passed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
             let mine = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if mine && !view.table.has_vote(node, view.me) {
@@ -155,6 +185,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
         }
         core.scores.set_absences(&absences.away);
+        core.scores.set_checked_ms(absences.checked_ms);
     }
 }
 
@@ -170,11 +201,12 @@ mod tests {
         count: u8,
         dead: BTreeSet<NodeId>,
         lost: BTreeSet<NodeId>,
+        now_ms: u64,
     }
 
     impl Ring {
         fn new(count: u8) -> Self {
-            Self { count, dead: BTreeSet::new(), lost: BTreeSet::new() }
+            Self { count, dead: BTreeSet::new(), lost: BTreeSet::new(), now_ms: 0 }
         }
 
         fn die(&mut self, number: u8) {
@@ -187,7 +219,8 @@ mod tests {
                 let away = self.dead.iter().map(|node| (*node, 1)).collect();
                 let ring = usize::from(self.count) - self.lost.len();
                 let reaches_most = 2 * (usize::from(self.count) - self.dead.len()) > ring;
-                let seen = Seen { away, lost: self.lost.clone(), ring, reaches_most };
+                self.now_ms += HOUR.as_millis() as u64;
+                let seen = Seen { away, lost: self.lost.clone(), ring, reaches_most, now_ms: self.now_ms };
                 self.lost.extend(witness.follow(&seen, HOUR, LOST_AFTER));
             }
         }
@@ -222,13 +255,14 @@ mod tests {
         let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
         for first in [low, high] {
             let mut witness = Absences::default();
-            let mut seen = Seen { away: [(first, 1)].into(), lost: BTreeSet::new(), ring: 8, reaches_most: true };
-            let mut votes = Vec::new();
+            let mut seen =
+                Seen { away: [(first, 1)].into(), lost: BTreeSet::new(), ring: 8, reaches_most: true, now_ms: 0 };
+            let mut votes = BTreeSet::new();
             for _ in 0..(LOST_AFTER + HOUR).as_secs() / INTERVAL.as_secs() {
                 votes.extend(witness.follow(&seen, INTERVAL, LOST_AFTER));
                 seen.away = [(low, 1), (high, 1)].into();
             }
-            assert_eq!(votes, [low]);
+            assert_eq!(votes, [low].into());
         }
     }
 
@@ -236,23 +270,44 @@ mod tests {
     fn who_is_called_lost_by_others_is_called_so_by_this_one_too() {
         let (mut witness, node) = (Absences::default(), NodeId([1; 32]));
         let away = BTreeMap::from([(node, 1)]);
-        let seen = Seen { away, lost: BTreeSet::from([node]), ring: 9, reaches_most: true };
+        let seen = Seen { away, lost: BTreeSet::from([node]), ring: 9, reaches_most: true, now_ms: 0 };
         assert_eq!(witness.follow(&seen, HOUR, LOST_AFTER), [node]);
         assert!(witness.follow(&Seen { reaches_most: false, ..seen }, HOUR, LOST_AFTER).is_empty());
     }
 
     #[test]
-    fn a_witness_that_is_switched_off_each_night_comes_to_the_end_too() {
+    fn a_witness_that_runs_three_hours_a_day_counts_by_date() {
         let (mut ring, mut witness) = (Ring::new(8), Absences::default());
         ring.die(3);
-        let mut days = 0;
-        while ring.lost.is_empty() {
-            ring.hours(&mut witness, 12);
-            witness = Absences::after(witness.away, LOST_AFTER);
-            days += 1;
-            assert!(days < 9);
+        for day in 0..4 {
+            assert!(ring.lost.is_empty(), "day {day}");
+            ring.hours(&mut witness, 3);
+            ring.now_ms += 21 * HOUR.as_millis() as u64;
+            witness = Absences::after(witness.away, witness.checked_ms);
         }
-        assert!(days >= 6, "{days} days of 12 hours");
+        assert_eq!(ring.lost, ring.dead);
+    }
+
+    #[test]
+    fn a_witness_that_was_off_for_long_first_waits_for_news() {
+        let (mut ring, mut witness) = (Ring::new(8), Absences::default());
+        ring.die(3);
+        ring.hours(&mut witness, 2);
+        ring.now_ms += 9000 * HOUR.as_millis() as u64;
+        ring.hours(&mut witness, 1);
+        assert!(ring.lost.is_empty());
+        ring.hours(&mut witness, 1);
+        assert_eq!(ring.lost, ring.dead);
+    }
+
+    #[test]
+    fn a_vote_that_finds_no_majority_holds_the_next_one_up_for_a_day_only() {
+        let [low, high] = [1, 2].map(|number| NodeId([number; 32]));
+        let away = BTreeMap::from([(low, 1), (high, 1)]);
+        let seen = Seen { away, lost: BTreeSet::new(), ring: 8, reaches_most: true, now_ms: 0 };
+        let mut witness = Absences::default();
+        let last = (0..4 * 24 + 2).map(|_| witness.follow(&seen, HOUR, LOST_AFTER)).last();
+        assert_eq!(last, Some(vec![low, high]));
     }
 
     #[test]
@@ -264,9 +319,11 @@ mod tests {
             lost: BTreeSet::new(),
             ring: 9,
             reaches_most,
+            now_ms: 0,
         };
         assert!(witness.follow(&seen(true, true), HOUR, LOST_AFTER).is_empty());
         assert!(witness.follow(&seen(true, false), 2 * LOST_AFTER, LOST_AFTER).is_empty());
+        assert!(witness.follow(&seen(true, true), HOUR, LOST_AFTER).is_empty());
         assert!(witness.follow(&seen(true, true), LOST_AFTER - HOUR, LOST_AFTER).is_empty());
         assert!(witness.follow(&seen(false, true), HOUR, LOST_AFTER).is_empty());
         assert!(witness.follow(&seen(true, true), LOST_AFTER, LOST_AFTER).is_empty());

@@ -276,7 +276,7 @@ fn wrong_settings_are_named() {
     with_file("capacity = 1GB", &[]).fails(FAILED, &["settings.toml", "line 1"]).unwrap();
     with_file("capacty = \"1GB\"", &[]).fails(FAILED, &["capacty"]).unwrap();
     with_file("trash_time = \"1ms\"", &[]).fails(FAILED, &["setting trash_time", "at least"]).unwrap();
-    with_file("repair_lazy_after = \"4d\"", &[]).fails(FAILED, &["repair_lazy_after", "lost_after"]).unwrap();
+    with_file("repair_lazy_after = \"31d\"", &[]).fails(FAILED, &["repair_lazy_after", "lost_after"]).unwrap();
     std::fs::remove_file(&file).unwrap();
     run(&["init", "--config", file.to_str().unwrap()], Some(&folder)).fails(FAILED, &["settings.toml"]).unwrap();
     assert!(!folder.exists(), "nothing is made before the settings are right");
