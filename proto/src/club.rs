@@ -1,9 +1,10 @@
 //! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/club.md.
 //!
-//! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that harms
-//! nobody (`moves`). `change` foresees a change by the same rules. All of it is pure, and shares' arithmetic is the
-//! same as for the real accounts.
+//! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that stops
+//! nobody's backups (`moves`). A preview applies the same functions to the changed club (`change`), and `advice` has
+//! what a person is offered. All of it is pure.
 
+mod advice;
 mod change;
 mod moves;
 mod prospect;
@@ -20,39 +21,18 @@ pub use self::record::{ChoiceError, VOTERS_LIMIT, outdated_nodes};
 use crate::id::NodeId;
 use crate::member::{Aged, MemberTable, SchemeChoice, SignedRecord};
 use crate::planner::{Planner, copies};
-use crate::shares::{self, BOOKS_READ, Disk, Disks, Draft};
+use crate::shares::{self, BOOKS_READ, CREDIT, Disk, Disks, Draft};
 use crate::stripe::Scheme;
+use crate::whereabouts::{Decision, Reserve, RingDecision};
 use crate::wire::{Books, StatusReply};
-
-/// How a club codes new data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Decision {
-    scheme: Scheme,
-    /// A club of one or two keeps room for the copies of so many machines. With 0 it keeps none.
-    awaited: u8,
-}
-
-impl From<Scheme> for Decision {
-    fn from(scheme: Scheme) -> Self {
-        Self { scheme, awaited: 0 }
-    }
-}
-
-/// For when a share is worked out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Horizon {
-    /// What a member has earned so far may be more than its machines earn from now on, and falls slowly.
-    AtFirst,
-    /// That has fallen.
-    Later,
-    /// The others have earned all that they can, too.
-    Sure,
-}
 
 /// The machines and members of a club, and its scheme.
 #[derive(Debug, Clone)]
 pub struct Club {
     decision: Decision,
+    /// The ring that the decision holds for, and what held before that ring.
+    ring_hash: u64,
+    former: Option<RingDecision>,
     /// The nodes' votes decide. If not, the planner does at each change.
     is_recorded: bool,
     choice: Option<SchemeChoice>,
@@ -63,6 +43,8 @@ pub struct Club {
     /// Those on the ring.
     machines: BTreeMap<NodeId, ClubMachine>,
     members: Vec<Draft>,
+    /// What the members take is known. If not, a move must suit full shares.
+    has_books: bool,
     /// The part of its usable space that each member has earned, by its zone.
     merits: BTreeMap<String, f64>,
     /// The bytes of one shard of each stripe, if the nodes have counted their stripes. No machine takes more.
@@ -78,10 +60,8 @@ struct ClubMachine {
     is_full: bool,
     is_hidden: bool,
     invites: bool,
-    /// Bytes of files that its member was promised, once it has said so.
-    promised: Option<u64>,
-    /// It is one of two machines that keep room for a third copy.
-    awaits_third: bool,
+    /// The ring that its last vote was for.
+    voted_on: Option<u64>,
 }
 
 impl Club {
@@ -91,7 +71,6 @@ impl Club {
         let has_elders = aged.elders(table).is_some();
         let machine = |record: &SignedRecord| {
             let node = record.node();
-            let vote = record::vote_of(table, &node);
             let machine = ClubMachine {
                 is_new: has_elders && !aged.vets(table, &node),
                 held: record.used(),
@@ -99,13 +78,14 @@ impl Club {
                 is_hidden: table.way(&node).is_hidden(),
                 // Only the founder's certificate has no limit.
                 invites: record.cert.capacity_limit() == 0 || table.mandate(&node).is_some(),
-                promised: vote.filter(|vote| vote.given <= record.weight()).map(|vote| vote.promised),
-                awaits_third: vote.is_some_and(|vote| vote.awaited == 3),
+                voted_on: record::vote_of(table, &node).map(|vote| vote.present.ring),
             };
             (node, machine)
         };
         let mut club = Self {
             decision: copies(1).into(),
+            ring_hash: 0,
+            former: None,
             is_recorded: false,
             choice: table.scheme_choice(),
             is_founding: table.records().count() == 1,
@@ -113,12 +93,15 @@ impl Club {
             disks: Disk::all(table),
             machines: table.members().filter(|record| !record.leaving).map(machine).collect(),
             members: Vec::new(),
+            has_books: !table.has_shares(),
             merits: BTreeMap::new(),
             one_shard_each: None,
         };
         club.members = shares::drafts(table, &club.disks(), &[]);
-        if let Some(recorded) = club.median_vote(table) {
-            club.decision = recorded;
+        club.ring_hash = club.hash_of_ring();
+        if let Some(vote) = club.median_vote(table) {
+            club.decision = vote.present.decision;
+            club.former = vote.former;
             club.is_recorded = true;
         }
         club.follow_machines();
@@ -132,6 +115,7 @@ impl Club {
         let disks = self.disks();
         let contributions = disks.contributions();
         self.members = shares::drafts(table, &disks, &books);
+        self.has_books |= !books.is_empty();
         for (node, held) in shares::held(&books) {
             self.machines.entry(node).and_modify(|machine| machine.held = held);
         }
@@ -139,7 +123,7 @@ impl Club {
             let Some((zone, own)) = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone)) else {
                 continue;
             };
-            let merit = member.earning.map_or(shares::CREDIT, |earned| earned / own.usable.max(1.0));
+            let merit = member.earning.map_or(CREDIT, |earned| earned / own.usable.max(1.0));
             self.merits.insert((*zone).into(), merit.min(1.0));
         }
         self
@@ -178,7 +162,7 @@ impl Club {
     /// The scheme that new stripes name. On two machines they name a third copy, so that repair can add it later.
     #[must_use]
     pub fn signed_scheme(&self) -> Scheme {
-        if self.machines.len() == 2 && self.decision.awaited == 3 { copies(3) } else { self.scheme() }
+        if self.machines.len() == 2 && self.decision.reserve == Reserve::ForThree { copies(3) } else { self.scheme() }
     }
 
     /// The scheme by which a put places a stripe that names this one.
@@ -190,7 +174,9 @@ impl Club {
     /// What the shares are worked out from.
     #[must_use]
     pub fn disks(&self) -> Disks {
-        self.disks_for(self.decision)
+        // Repair adds third copies as soon as a third machine runs. The vote on that machine may take weeks.
+        let is_undecided = self.decision.reserve == Reserve::ForThree && self.machines.len() > 2;
+        self.disks_for(if is_undecided { self.scheme().into() } else { self.decision })
     }
 
     /// The number of vetted machines, if some others are new and these can do without them.
@@ -211,10 +197,13 @@ impl Club {
     }
 
     fn disks_for(&self, decision: Decision) -> Disks {
-        let machines = self.machines.len();
-        // The survivor of two keeps no room: both members must go on there.
-        let awaited = if machines == 2 || self.is_founding { usize::from(decision.awaited) } else { 0 };
-        let part = if machines < awaited { machines as f64 / awaited as f64 } else { 1.0 };
+        let part = match (decision.reserve, self.machines.len()) {
+            (Reserve::ForTwo, 1) if self.is_founding => 1.0 / 2.0,
+            (Reserve::ForThree, 1) if self.is_founding => 1.0 / 3.0,
+            (Reserve::ForThree | Reserve::Kept, 2..) => 2.0 / 3.0,
+            // The survivor of two keeps no room: both members must go on there.
+            _ => 1.0,
+        };
         Disks::new(self.disks.clone(), decision.scheme, part)
     }
 
@@ -234,22 +223,45 @@ impl Club {
         club
     }
 
-    /// The bytes of shards that each member may take without borrowing.
-    fn limits(&self, decision: Decision, horizon: Horizon) -> Vec<f64> {
+    /// The part of its usable space that a member has earned.
+    fn merit(&self, zone: &str) -> f64 {
+        self.merits.get(zone).copied().unwrap_or(CREDIT)
+    }
+
+    /// The bytes of shards that a member's machines are good for if they serve well.
+    fn whole_share(&self, zone: &str) -> f64 {
+        let disks = self.disks();
+        disks.contributions().get(zone).map_or(0.0, |own| disks.share(*own, CREDIT * own.usable))
+    }
+
+    /// The bytes of shards that each member may take without borrowing, for good.
+    fn limits(&self, decision: Decision) -> Vec<f64> {
+        self.limits_above(decision, |_| 0.0)
+    }
+
+    /// The same while a member may count as having earned more than its machines do, as that falls slowly.
+    fn limits_at_first(&self) -> Vec<f64> {
+        self.limits_above(self.decision, |member| member.earned.unwrap_or(0.0))
+    }
+
+    fn limits_above(&self, decision: Decision, least_earned: fn(&Draft) -> f64) -> Vec<f64> {
         let disks = self.disks_for(decision);
         let contributions = disks.contributions();
         let mut members = self.members.clone();
         for member in &mut members {
-            let Some(zone) = member.zone.as_deref() else { continue };
-            let usable = contributions.get(zone).map_or(0.0, |own| own.usable);
-            let so_far = member.earned.filter(|_| horizon == Horizon::AtFirst || usable == 0.0).unwrap_or(0.0);
-            let most = if horizon == Horizon::Sure { shares::PROMISED } else { 1.0 };
-            let merit = self.merits.get(zone).copied().unwrap_or(1.0).min(most);
-            member.earned = Some(so_far.max(usable * merit));
+            // A member whose machines are all lost has only what it has earned so far.
+            let own = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone));
+            if let Some((zone, own)) = own.filter(|(_, own)| own.usable > 0.0) {
+                member.earned = Some(least_earned(member).max(own.usable * self.merit(zone)));
+            } else {
+                member.earned.get_or_insert(0.0);
+            }
         }
-        let held = self.machines.iter().map(|(node, machine)| (*node, machine.held)).collect();
-        let accounts = shares::settle(&disks, &members, &held).into_iter();
-        accounts.map(|it| it.share_bytes.or(it.allowed_bytes).unwrap_or(u64::MAX).min(disks.room()) as f64).collect()
+        let limit = |(member, share): (&Draft, Option<f64>)| {
+            let quota = member.account.allowed_bytes.unwrap_or(u64::MAX);
+            share.unwrap_or(quota as f64).min(disks.room() as f64)
+        };
+        members.iter().zip(shares::shares(&disks, &members)).map(limit).collect()
     }
 
     fn held(&self) -> f64 {

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use self::odds::REPLACEMENT;
 pub use self::odds::{HOME_UPLINK, Odds};
-pub(crate) use self::room::for_shards;
 pub use self::room::{Room, free_on, room_for_shards};
+pub(crate) use self::room::{fits, for_shards};
 use crate::member::{MemberTable, SignedRecord};
 use crate::scheme::ASSUMED_UPTIME;
 use crate::stripe::Scheme;
@@ -196,11 +196,11 @@ pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
 }
 
 /// Whether data of an `old` scheme gains enough from the `new` one to be uploaded again unasked: it would survive 50 %
-/// more losses. Coded data that is wider than the ring and has one shard to spare also gains, as repair could do
-/// nothing for it.
+/// more losses. While three machines remain, it also keeps two spare shards, as the others may come back.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
-    let fits_again = old.k() > 1 && old.n() > nodes && new.n() <= nodes;
-    let (old, new) = (losses_survived(old, nodes), losses_survived(new, nodes));
-    (new > old && 2 * new >= 3 * old) || (fits_again && old == 1 && new >= 1)
+    let keeps_spares = nodes < 3 || new.m() >= old.m().min(2);
+    let before = losses_survived(old, nodes);
+    let after = losses_survived(new, nodes);
+    keeps_spares && after > before && 2 * after >= 3 * before
 }

@@ -20,14 +20,14 @@ use crate::verdict::{VAULTS_LIMIT, long_mark};
 use crate::wire::Books;
 use crate::wire::books::Earned;
 
-/// The part of its usable space that a machine earns before the others have seen how it serves.
-pub const CREDIT: f64 = 2.0 / 3.0;
+/// The part of its usable space that a machine earns before the others have seen how it serves: a whole share.
+pub const CREDIT: f64 = SHARED;
 
 /// The books of so many nodes are enough.
 pub const BOOKS_READ: usize = 64;
 
-/// The shares together come to at most this part of the room. Only the rest is lent, so no loan takes from a share.
-pub(crate) const PROMISED: f64 = 0.8;
+/// A share is this part of a member's usable space. Only the rest is lent, so no loan takes from a share.
+pub(crate) const SHARED: f64 = 0.8;
 
 /// Nothing is lent once this part of the room is taken.
 const LENT_UNTIL: f64 = 0.5;
@@ -90,66 +90,51 @@ pub(crate) struct Draft {
     pub(crate) spread: BTreeMap<NodeId, u64>,
 }
 
+/// The share of each draft; `None` if no share limits it. It does not depend on what anybody stores.
+pub(crate) fn shares(disks: &Disks, drafts: &[Draft]) -> Vec<Option<f64>> {
+    let contributions = disks.contributions();
+    // A member that has all the machines takes from nobody.
+    let has_rivals = |zone: &str| contributions.iter().any(|(other, it)| *other != zone && it.given > 0);
+    let share = |draft: &Draft| {
+        let zone = draft.zone.as_deref()?;
+        let own = contributions.get(zone).filter(|_| draft.is_active).copied().unwrap_or_default();
+        let is_limited = draft.has_share && (has_rivals(zone) || disks.awaits_friends());
+        is_limited.then(|| disks.share(own, draft.earned.unwrap_or(CREDIT * own.usable)))
+    };
+    drafts.iter().map(share).collect()
+}
+
 /// What an account asks of the room.
 struct Claim {
-    is_limited: bool,
-    usable: f64,
-    earnable: f64,
-    earned: f64,
+    share: Option<f64>,
     /// The part of what it takes that uses the room.
     charged: f64,
 }
 
 fn claims(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Claim> {
-    let contributions = disks.contributions();
     let taken: f64 = drafts.iter().map(|draft| draft.account.taken_bytes as f64).sum();
     // What lies beside the room is theirs whose data is spread least evenly.
     let uneven = |draft: &Draft| disks.uneven(&draft.spread) + EVEN_WEIGHT * draft.account.taken_bytes as f64;
     let beside = disks.beside_room(taken, held) / drafts.iter().map(uneven).sum::<f64>().max(1.0);
-    // A member that has all the machines takes from nobody.
-    let has_rivals = |zone: &str| contributions.iter().any(|(other, it)| *other != zone && it.given > 0);
-    let claim = |draft: &Draft| {
-        let zone = draft.zone.as_deref().filter(|zone| draft.has_share && (has_rivals(zone) || disks.awaits_friends()));
-        let own =
-            zone.filter(|_| draft.is_active).and_then(|zone| contributions.get(zone).copied()).unwrap_or_default();
-        Claim {
-            is_limited: zone.is_some(),
-            usable: disks.part * own.usable,
-            earnable: disks.part * own.earnable,
-            earned: disks.part * draft.earned.unwrap_or(CREDIT * own.usable).min(own.earnable),
-            charged: (draft.account.taken_bytes as f64 - beside * uneven(draft)).max(0.0),
-        }
-    };
-    let mut claims = Vec::from_iter(drafts.iter().map(claim));
-    // Those who have earned the most give way first, so that a newcomer keeps its credit.
-    let trimmed = |claim: &Claim, most: f64| claim.earned.min(most * claim.earnable);
-    let promised = PROMISED * disks.part * disks.room() as f64;
-    let most = largest(1.0, |most| claims.iter().map(|it| trimmed(it, most)).sum::<f64>() <= promised).max(CREDIT);
-    claims.iter_mut().for_each(|claim| claim.earned = trimmed(claim, most));
-    claims
+    let charged = |draft: &Draft| (draft.account.taken_bytes as f64 - beside * uneven(draft)).max(0.0);
+    drafts.iter().zip(shares(disks, drafts)).map(|(draft, share)| Claim { share, charged: charged(draft) }).collect()
 }
 
 /// The accounts of these drafts, in their order. `held` is what some of the nodes hold.
-pub(crate) fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Account> {
+fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Account> {
     let claims = claims(disks, drafts, held);
     let sum = |figure: &dyn Fn(&Claim) -> f64| claims.iter().map(figure).sum::<f64>();
     let room = disks.room() as f64;
-    let shared = disks.part * room;
-    let set_aside = (PROMISED * shared).min(sum(&|it| it.usable.max(it.earned)));
-    // What is stored stays. If some have more than was ever lent, as after a machine has gone, all shares give way.
-    let fits = |scale: f64| sum(&|it| it.charged.max(scale * it.earned)) <= room;
-    let scale = largest((set_aside / sum(&|it| it.earned).max(1.0)).min(1.0), fits);
     // A founder may fill half of its own machine. The other half is for the first friend.
-    let lendable = if disks.awaits_friends() { room } else { shared };
-    let unlent = lendable - set_aside - sum(&|it| (it.charged - scale * it.earned).max(0.0));
+    let lendable = if disks.awaits_friends() { room } else { disks.part * room };
+    let unlent = lendable - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
     let to_half = LENT_UNTIL * lendable - sum(&|it| it.charged);
     let contributions = disks.contributions();
     let account = |(draft, claim): (&Draft, &Claim)| {
         let mut account = draft.account.clone();
         let taken = account.taken_bytes as f64;
         account.given_bytes = draft.zone.as_deref().and_then(|zone| contributions.get(zone)).map_or(0, |it| it.given);
-        if claim.is_limited {
-            let share = scale * claim.earned;
+        if let Some(share) = claim.share {
             let borrowing = (claim.charged + to_half).min(claim.charged.max(share) + unlent);
             account.share_bytes = Some(share as u64);
             account.allowed_bytes = Some((share.max(borrowing) + (taken - claim.charged)) as u64);
@@ -200,16 +185,6 @@ impl Shares {
     pub fn of_vault(&self, vault: &VaultId) -> Option<&Account> {
         self.0.iter().find(|account| account.vaults.contains(vault))
     }
-}
-
-/// The largest number up to `most` that `fits`, or 0.
-pub(crate) fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
-    let (mut low, mut high) = (if fits(most) { most } else { 0.0 }, most);
-    while high - low > most * 1e-6 {
-        let middle = f64::midpoint(low, high);
-        *if fits(middle) { &mut low } else { &mut high } = middle;
-    }
-    low
 }
 
 pub(crate) fn drafts(table: &MemberTable, disks: &Disks, books: &[(NodeId, &Books)]) -> Vec<Draft> {

@@ -3,16 +3,20 @@
 //! It is a separate entry in the member table, because released nodes refuse records with new fields. It does not
 //! affect the ring. Layout: FORMAT.md, "Whereabouts".
 
+mod scheme_vote;
+
 use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use crate::encoding::{DecodeError, Decoder, Encoder};
+#[doc(hidden)]
+pub use self::scheme_vote::SchemeVote;
+pub(crate) use self::scheme_vote::{Decision, Reserve, RingDecision};
+use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::name::NodeName;
 use crate::signed::{check, seal, signed_part};
-use crate::stripe::Scheme;
 pub use crate::wire::reach::Way;
 
 /// Newest format version.
@@ -63,37 +67,6 @@ pub struct Habits {
     /// Its vote on the club's scheme.
     #[doc(hidden)]
     pub vote: Option<SchemeVote>,
-}
-
-/// The scheme that a node holds the club to have, and the room that its member was promised.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SchemeVote {
-    pub(crate) scheme: Scheme,
-    /// The number of machines that a smaller club keeps room for, or 0.
-    pub(crate) awaited: u8,
-    /// The number of the person's choice that it follows on, or 0.
-    pub(crate) choice: u64,
-    /// Bytes of files that were promised, and the bytes that the node gave for that.
-    pub(crate) promised: u64,
-    pub(crate) given: u64,
-}
-
-impl SchemeVote {
-    fn encode(self, encoder: &mut Encoder) {
-        encoder.u8(self.scheme.k() as u8).u8(self.scheme.m() as u8).u8(self.awaited);
-        encoder.u64(self.choice).u64(self.promised).u64(self.given);
-    }
-
-    fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
-        Some(Self {
-            scheme: Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?,
-            awaited: decoder.u8("awaited").ok().filter(|machines| *machines <= 3)?,
-            choice: decoder.u64("choice").ok()?,
-            promised: decoder.u64("promised").ok()?,
-            given: decoder.u64("given").ok()?,
-        })
-    }
 }
 
 /// [`Whereabouts`] with their exact bytes and a checked signature.

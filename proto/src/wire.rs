@@ -9,8 +9,8 @@ use crate::encoding::DecodeError;
 mod messages;
 
 pub use messages::{
-    Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll, EnrollReply,
-    Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
+    Absence, Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll,
+    EnrollReply, Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
     GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
     HoldingsReply, Introduce, Introduced, Knock, Knocked, LastBackup, LastBackups, LastBackupsReply, Loss, Margin,
     Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,

@@ -1,7 +1,8 @@
-//! The capacity that a node announces if none is configured, and how full it reports itself.
+//! The capacity that a node announces, and how full it reports itself.
 //!
-//! The ring weighs nodes by capacity, so every change moves shards. The value is therefore measured and saved. It
-//! changes at most once per day of running time, and only when it is clearly wrong. FORMAT.md describes the file.
+//! The ring weighs nodes by capacity, so every change moves shards. Without a configured capacity, the value is
+//! measured and saved. It changes at most once per day of running time, and only when it is clearly wrong. FORMAT.md
+//! describes the file. A configured capacity is cut only if the disk clearly lacks the room, and for hours.
 
 use std::io;
 use std::path::Path;
@@ -16,6 +17,9 @@ pub const KEEP_TIME: Duration = Duration::from_secs(86_400);
 
 /// The announced capacity changes only if the measured one differs by more than this percentage.
 const CHANGE_PERCENT: u64 = 10;
+
+/// A disk must lack room for so long before the offer is cut. A download or a backup may fill it for a while.
+const SHORTAGE_TIME: Duration = Duration::from_secs(3 * 3600);
 
 /// The file's name in the data folder.
 const FILE: &str = "capacity";
@@ -63,6 +67,32 @@ impl Announced {
     }
 }
 
+/// Whether a disk that `holds` so many bytes is clearly too small for this `capacity`.
+pub(crate) fn falls_short(holds: u64, capacity: u64) -> bool {
+    holds < capacity - capacity / 100 * CHANGE_PERCENT
+}
+
+/// Caps a configured offer by what its disk holds.
+#[derive(Debug, Default)]
+pub(super) struct OfferCap {
+    /// The running time since which the disk has been too small for what is announced, in milliseconds.
+    short_since_ms: Option<u64>,
+}
+
+impl OfferCap {
+    /// The capacity to announce. `before` is that of the node's last record.
+    pub(super) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
+        let announced = before.unwrap_or(offered).min(offered);
+        let real = holds.clamp(1, offered.max(1));
+        let is_short = falls_short(real, announced);
+        self.short_since_ms = is_short.then(|| self.short_since_ms.unwrap_or(running_ms));
+        let lasted_ms = self.short_since_ms.map_or(0, |since_ms| running_ms.saturating_sub(since_ms));
+        let falls = is_short && (before.is_none() || lasted_ms >= SHORTAGE_TIME.as_millis() as u64);
+        let rises = real == offered || falls_short(announced, real);
+        if falls || rises { real } else { announced }
+    }
+}
+
 /// The fill level to report, in sixteenths of the capacity. Keeps `before` while it is close enough, so that a node
 /// near a boundary does not flap.
 #[must_use]
@@ -102,6 +132,20 @@ mod tests {
         let second = Announced::next(Some(first), 1_101, 29 * HOUR);
         assert_eq!(second, Announced { bytes: 1_101, since_ms: 29 * HOUR });
         assert_eq!(Announced::next(Some(second), 500, 30 * HOUR), second);
+    }
+
+    #[test]
+    fn an_offer_falls_only_after_a_lasting_shortage_and_returns_at_once() {
+        let mut cap = OfferCap::default();
+        assert_eq!([950, 500].map(|holds| cap.next(None, 1_000, holds, 0)), [1_000, 500]);
+        let mut announced = 1_000;
+        let hours = [2_000, 100, 100, 2_000, 400, 400, 400, 400, 380, 420, 600, 1_000];
+        let all = Vec::from_iter((0..).zip(hours).map(|(hour, holds)| {
+            announced = cap.next(Some(announced), 1_000, holds, hour * HOUR);
+            announced
+        }));
+        assert_eq!(all, [1_000, 1_000, 1_000, 1_000, 1_000, 1_000, 1_000, 400, 400, 400, 600, 1_000]);
+        assert_eq!([500, 3_000].map(|offered| cap.next(Some(1_000), offered, 2_000, 0)), [500, 2_000]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
 
 use super::{Core, SOFTWARE};
-use crate::core::capacity::{self, Announced};
+use crate::core::capacity::{self, Announced, OfferCap};
 use crate::membership::View;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
@@ -30,6 +30,7 @@ pub enum Renewal {
 /// What goes into the node's next record.
 pub(super) struct OwnRecord {
     announced: Mutex<Option<Announced>>,
+    cap: Mutex<OfferCap>,
     leaving: AtomicBool,
     /// The node has left, and its peers know.
     left: AtomicBool,
@@ -39,6 +40,7 @@ impl OwnRecord {
     pub(super) fn open(folder: &Path, view: &View) -> std::io::Result<Self> {
         Ok(Self {
             announced: Mutex::new(Announced::read(folder)?),
+            cap: Mutex::default(),
             leaving: AtomicBool::new(view.table.record(&view.me).is_some_and(|record| record.leaving)),
             left: AtomicBool::new(false),
         })
@@ -114,10 +116,21 @@ impl Core {
         })
     }
 
+    /// What the disks hold, if that is clearly less than this node offers.
+    pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
+        let offered = self.config.capacity.unwrap_or(announced);
+        self.store.disk_holds().ok().filter(|holds| capacity::falls_short(*holds, offered))
+    }
+
     /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
     fn capacity(&self) -> std::io::Result<u64> {
-        if let Some(capacity) = self.config.capacity {
-            return Ok(capacity);
+        if let Some(offered) = self.config.capacity {
+            let view = self.membership.view();
+            let before = view.table.record(&view.me).map(|record| record.capacity);
+            // The record must still say that the node is full if its disk fails.
+            let holds = self.store.disk_holds().unwrap_or(before.unwrap_or(offered));
+            let mut cap = self.record.cap.lock().unwrap_or_else(PoisonError::into_inner);
+            return Ok(cap.next(before, offered, holds, self.running_ms()));
         }
         let mut announced = self.record.announced.lock().unwrap_or_else(PoisonError::into_inner);
         // The store may be on a separate disk.

@@ -14,11 +14,15 @@ use tokio::time::Instant;
 use crate::core::{Core, SOFTWARE};
 use crate::counting;
 use crate::inventory::report::as_released;
+use crate::membership::View;
 use crate::network::reach;
 use crate::policy::counts::Counts;
 use crate::policy::progress::Progress;
 use crate::policy::scores::Trust;
 use crate::upkeep::scrubbing;
+
+/// Most absent members that a status names.
+const ABSENCES_LIMIT: usize = 64;
 
 /// How long a node waits for a new count and a new pass. After that it gets what there is, which still gives a bound.
 const NODE_WAIT: Duration = Duration::from_millis(1200);
@@ -78,6 +82,17 @@ impl Core {
         let mut all: Vec<_> = view.table.vaults().map(|cert| used(cert.vault())).filter(|it| it.bytes > 0).collect();
         all.sort_by_key(|vault| Reverse(vault.bytes));
         all.truncate(VAULTS_LIMIT);
+        all
+    }
+
+    fn longest_absences(&self, view: &View) -> Vec<wire::Absence> {
+        let away = self.scores.absences().into_iter().filter(|(node, _)| view.ring.contains(node) && !view.is_up(node));
+        let mut all = Vec::from_iter(away.map(|(node, absence)| wire::Absence {
+            node: Bytes::copy_from_slice(node.as_bytes()),
+            ms: absence.time.as_millis() as u64,
+        }));
+        all.sort_by_key(|absence| Reverse(absence.ms));
+        all.truncate(ABSENCES_LIMIT);
         all
     }
 
@@ -158,6 +173,8 @@ impl Core {
             roll_call: Some(roll_call),
             count: Some(count),
             stalls: self.heads.stalls(),
+            disk_holds: record.and_then(|record| self.disk_shortage(record.capacity)),
+            absences: self.longest_absences(&view),
             last_backups: Vec::new(),
             vaults: Vec::new(),
             books: None,

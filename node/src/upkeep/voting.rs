@@ -57,7 +57,8 @@ async fn follow(core: &Core) {
             at.elapsed() >= RETRY || !Arc::ptr_eq(&then.ring, &view.ring) || then.aged != view.aged
         });
         let mut wait = INTERVAL;
-        if refused.is_none() && view.majority() && club.has_better_scheme() {
+        let may_move = refused.is_none() && view.majority() && club.has_heard_all(|node| view.is_up(node));
+        if may_move && club.has_better_scheme() {
             match with_books(core, &view).await {
                 Some(informed) => {
                     club = informed;

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Club, ClubMachine, Horizon, overhead};
+use super::{Club, ClubMachine, overhead};
 use crate::id::{NodeId, VaultId};
 use crate::member::SchemeChoice;
-use crate::planner::Machine;
-use crate::shares::{Account, CREDIT, Disk, Draft, largest};
+use crate::planner::{Machine, fits};
+use crate::shares::{Account, Disk, Draft};
 use crate::stripe::Scheme;
 
 /// Something that a member is about to do. Capacities are bytes.
@@ -40,6 +40,9 @@ pub struct Consequences {
     pub members: Vec<MemberRoom>,
     /// An estimate of the bytes that the nodes send each other.
     pub moved_bytes: u64,
+    /// The machines that remain lack the room for what is stored.
+    #[serde(default)]
+    pub overfills: bool,
     /// No machine can be dialled from outside any more.
     pub loses_way_in: bool,
     /// No machine can invite any more.
@@ -88,16 +91,11 @@ impl Club {
     #[must_use]
     pub fn foresee(&self, changes: &[Change]) -> Consequences {
         let mut after = self.clone();
-        after.machines.values_mut().for_each(|machine| machine.is_new = false);
-        let moved: f64 = changes.iter().map(|change| after.alter(change)).sum();
-        after.earn();
-        after.follow_machines();
-        after.move_if_harmless();
-        let limits_before = self.limits(self.decision, Horizon::Later);
-        let limits_at_first = after.limits(after.decision, Horizon::AtFirst);
+        let moved = after.apply(changes);
+        let limits_before = self.limits(self.decision);
+        let limits_at_first = after.limits_at_first();
         let mut members = Vec::new();
-        for (at, (member, limit)) in after.members.iter().zip(after.limits(after.decision, Horizon::Later)).enumerate()
-        {
+        for (at, (member, limit)) in after.members.iter().zip(after.limits(after.decision)).enumerate() {
             let before = limits_before.get(at).copied();
             let taken = member.account.taken_bytes as f64;
             let has_machine = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
@@ -119,9 +117,17 @@ impl Club {
             losses_before: self.scheme().m(),
             members,
             moved_bytes: moved as u64,
+            overfills: self.fits_on(self) && !self.fits_on(&after),
             loses_way_in: self.has_way_in() && !after.has_way_in(),
             loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
         }
+    }
+
+    /// Whether what is stored fits on the machines of an `other` club. A stripe that is too wide for them drops shards.
+    fn fits_on(&self, other: &Self) -> bool {
+        let width = self.scheme().n().min(other.machines.len());
+        let stored = self.held() * width as f64 / self.scheme().n() as f64;
+        fits(other.capacities(), width, stored as u64)
     }
 
     /// The bytes that a usual machine of this club gives.
@@ -131,7 +137,7 @@ impl Club {
         all.get(all.len() / 2).copied().unwrap_or(0)
     }
 
-    /// The fewest and smallest machines with which the club would survive one more loss, at nobody's expense.
+    /// The fewest and smallest machines with which the club would move by itself to survive one more loss.
     #[must_use]
     pub fn disks_for_next_loss(&self) -> Option<NeededDisks> {
         let mut sizes = self.capacities();
@@ -150,20 +156,13 @@ impl Club {
         all
     }
 
-    /// Members earn by the old scheme until a new one is in force, and keep that at first.
-    fn earn(&mut self) {
-        let disks = self.disks();
-        for (zone, own) in disks.contributions() {
-            let earned = own.usable * self.merits.get(zone).copied().unwrap_or(1.0);
-            for member in self.members.iter_mut().filter(|member| member.zone.as_deref() == Some(zone)) {
-                member.earned = Some(member.earned.unwrap_or(0.0).max(earned));
-            }
-        }
-    }
-
-    pub(super) fn apply(&mut self, change: &Change) {
-        self.alter(change);
+    /// Makes the changes, and the moves that follow once all machines are heard and vetted. Returns the bytes that move.
+    pub(super) fn apply(&mut self, changes: &[Change]) -> f64 {
+        self.machines.values_mut().for_each(|machine| machine.is_new = false);
+        let moved = changes.iter().map(|change| self.alter(change)).sum();
         self.follow_machines();
+        self.move_if_harmless();
+        moved
     }
 
     /// Returns the bytes that move. The scheme does not follow yet, as a replacement is two changes at once.
@@ -174,7 +173,6 @@ impl Club {
                 let before = self.part_on(node);
                 let disk = self.disks.iter_mut().find(|disk| disk.node == *node);
                 if let Some((disk, machine)) = disk.zip(self.machines.get_mut(node)) {
-                    machine.promised = machine.promised.filter(|_| *capacity >= disk.machine.capacity);
                     machine.is_full &= *capacity <= disk.machine.capacity;
                     disk.machine.capacity = *capacity;
                 }
@@ -200,7 +198,7 @@ impl Club {
         }
     }
 
-    /// The id that the next machine to join gets in a forecast.
+    /// The id that the next machine to join gets in a preview.
     pub(super) fn next_node(&self) -> NodeId {
         let mut ids = (0..=u8::MAX).map(|number| NodeId([number; 32]));
         ids.find(|node| self.disks.iter().all(|disk| disk.node != *node)).unwrap_or(NodeId([0; 32]))
@@ -212,10 +210,10 @@ impl Club {
         let machine = Machine { capacity, zone: zone.into(), uptime: self.planner().uptime() };
         let is_first_of_member = self.ring().all(|(disk, _)| disk.machine.zone != zone);
         self.disks.push(Disk { node, machine, is_on_ring: true });
-        self.machines.insert(node, ClubMachine { promised: Some(0), is_hidden: true, ..ClubMachine::default() });
+        self.machines.insert(node, ClubMachine { is_hidden: true, ..ClubMachine::default() });
         self.is_founding = false;
         if is_first_of_member {
-            self.merits.insert(zone.into(), CREDIT);
+            self.merits.remove(zone);
         }
         if self.members.iter().all(|member| member.zone.as_deref() != Some(zone)) {
             self.members.push(Draft {
@@ -266,4 +264,14 @@ impl Club {
         }
         moved
     }
+}
+
+/// The largest number up to `most` that `fits`, or 0.
+fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
+    let (mut low, mut high) = (if fits(most) { most } else { 0.0 }, most);
+    while high - low > most * 1e-6 {
+        let middle = f64::midpoint(low, high);
+        *if fits(middle) { &mut low } else { &mut high } = middle;
+    }
+    low
 }

@@ -1,6 +1,6 @@
-//! What the set-up promises a newcomer for the space that it gives.
+//! What a newcomer gets for the space that it gives, as the set-up shows it.
 
-use super::{Change, Club, Decision, overhead};
+use super::{Change, Club, overhead};
 use crate::human::rough;
 use crate::member::{Aged, MemberTable};
 use crate::planner::for_shards;
@@ -30,30 +30,37 @@ impl Prospect {
     /// For a machine of the member `zone` that gives so many bytes, perhaps none. A `quota` of 0 is none.
     #[must_use]
     pub fn of(table: &MemberTable, zone: &str, quota: u64, given: u64) -> Self {
-        let mut club = Club::of(table, &Aged::default());
+        let mut club = Club::of(table, &Aged::default()).with_even_use();
         let node = club.next_node();
         let smallest = club.ring().map(|(disk, _)| (disk.machine.capacity, disk.node)).min();
-        if given > 0 {
-            club.apply(&Change::Join { zone: zone.into(), capacity: given });
-        }
-        let by_share = club.promise_to_newcomer(node, zone);
-        let at_first = club.decision;
-        club.move_if_harmless();
-        let without_share = |decision: Decision| {
-            let disks = club.disks_for(decision);
-            let limit = if quota == 0 { disks.room() } else { quota.min(disks.room()) };
-            (disks.part * limit as f64 / overhead(decision.scheme)) as u64
+        club.apply((given > 0).then(|| Change::Join { zone: zone.into(), capacity: given }).as_slice());
+        let disks = club.disks();
+        let shards = match quota {
+            0 if club.has_shares => club.whole_share(zone),
+            0 => disks.part * disks.room() as f64,
+            quota => disks.part * quota.min(disks.room()) as f64,
         };
-        let limit = smallest.filter(|_| for_shards(given) > club.disks().usable(&node));
+        let limit = smallest.filter(|_| for_shards(given) > disks.usable(&node));
         Self {
             given,
-            files: match quota {
-                0 if club.has_shares => by_share,
-                _ => without_share(at_first).min(without_share(club.decision)),
-            },
+            files: (shards / overhead(club.scheme())) as u64,
             losses: club.scheme().m(),
             limit: limit
                 .and_then(|(size, node)| Some(format!("the {} of {}", rough(size), table.labels().get(&node)?))),
         }
+    }
+}
+
+impl Club {
+    /// A newcomer may not read the books. So each member is taken to fill its limit as far as the records show the
+    /// disks to be filled.
+    fn with_even_use(mut self) -> Self {
+        let limits = self.limits(self.decision);
+        let filled = self.held() / limits.iter().sum::<f64>().max(1.0);
+        for (member, limit) in self.members.iter_mut().zip(limits) {
+            member.account.taken_bytes = (filled * limit) as u64;
+        }
+        self.has_books = true;
+        self
     }
 }

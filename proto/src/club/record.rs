@@ -3,11 +3,11 @@
 //! A vote is a part of the node's whereabouts, which released nodes pass on unread. So no inviter has to be up, and a
 //! stolen one has one vote like any other. Layout: FORMAT.md, "Whereabouts".
 
-use super::{Club, Decision};
+use super::Club;
 use crate::id::NodeId;
 use crate::member::{MemberTable, SignedRecord};
 use crate::stripe::Scheme;
-use crate::whereabouts::SchemeVote;
+use crate::whereabouts::{Reserve, RingDecision, SchemeVote};
 
 /// A cluster with more vetted machines records no scheme. One machine hardly changes what the planner finds there.
 pub const VOTERS_LIMIT: usize = 32;
@@ -40,7 +40,7 @@ pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ 
 }
 
 impl Club {
-    fn voters(&self) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = &NodeId> {
         self.machines.iter().filter(|(_, machine)| !machine.is_new).map(|(node, _)| node)
     }
 
@@ -63,19 +63,49 @@ impl Club {
         }
     }
 
+    /// Stands for the machines' zones and sizes. So an equal replacement leaves it as it is.
+    pub(super) fn hash_of_ring(&self) -> u64 {
+        let mut machines = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.machine.zone, disk.machine.capacity)));
+        machines.sort_unstable();
+        let mut hasher = blake3::Hasher::new();
+        for (zone, capacity) in machines {
+            hasher.update(&(zone.len() as u64).to_le_bytes()).update(zone.as_bytes()).update(&capacity.to_le_bytes());
+        }
+        hasher.finalize().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+    }
+
+    /// Whether each voter was heard since the ring last changed: it has voted on this ring, or it `is_up` now.
+    ///
+    /// A move must wait for that, or it could count on a dead machine beside its successor.
+    #[must_use]
+    pub fn has_heard_all(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
+        let mut voters = self.machines.iter().filter(|(_, machine)| !machine.is_new);
+        self.is_recorded && voters.all(|(node, machine)| machine.voted_on == Some(self.ring_hash) || is_up(node))
+    }
+
+    /// What a node's vote means now. A person's later choice takes its place.
+    fn counted_vote(&self, table: &MemberTable, node: &NodeId) -> Option<SchemeVote> {
+        let vote = vote_of(table, node)?;
+        Some(match self.choice {
+            Some(choice) if choice.number != vote.choice => SchemeVote {
+                present: RingDecision { decision: choice.scheme.into(), ring: self.ring_hash },
+                former: None,
+                choice: choice.number,
+            },
+            _ => vote.on_ring(self.ring_hash, self.voters().count()),
+        })
+    }
+
     /// `None` unless more nodes have voted than are too old for it, and as many as have just been upgraded. Between two
     /// halves the safer scheme wins.
-    pub(super) fn median_vote(&self, table: &MemberTable) -> Option<Decision> {
+    pub(super) fn median_vote(&self, table: &MemberTable) -> Option<SchemeVote> {
         if self.voters().count() > VOTERS_LIMIT {
             return None;
         }
-        let decision = |vote: SchemeVote| match self.choice {
-            Some(choice) if choice.number != vote.choice => choice.scheme.into(),
-            _ => Decision { scheme: vote.scheme, awaited: vote.awaited },
-        };
-        let mut votes = Vec::from_iter(self.voters().filter_map(|node| vote_of(table, node)).map(decision));
-        votes.retain(|it| it.scheme.k() <= it.scheme.m().max(1));
-        votes.sort_by_key(|it| (it.scheme.m(), it.scheme.k(), it.awaited));
+        let scheme = |vote: &SchemeVote| vote.present.decision.scheme;
+        let mut votes = Vec::from_iter(self.voters().filter_map(|node| self.counted_vote(table, node)));
+        votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
+        votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.present.decision.reserve));
         let outdated = outdated_nodes(table).filter(|node| self.voters().any(|voter| voter == node)).count();
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.life > 1);
         let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
@@ -89,27 +119,19 @@ impl Club {
         if !self.is_recorded && (outdated_nodes(table).next().is_some() || self.voters().count() > VOTERS_LIMIT) {
             return None;
         }
-        let mut club = self.clone();
-        let earlier = vote_of(table, &node);
+        let earlier = self.counted_vote(table, &node);
+        let mut decision = self.decision;
         if self.is_founding {
             // A founder who has filled its node before an upgrade keeps all of it.
-            let awaits = earlier.map_or(record.fill == 0, |_| self.decision.awaited > 0);
-            let machines = if record.fill < TOO_FULL_FOR_THREE { 3 } else { 2 };
-            club.decision.awaited = if awaits { machines } else { 0 };
+            let awaits = earlier.map_or(record.fill == 0, |_| decision.reserve != Reserve::None);
+            let reserve = if record.fill < TOO_FULL_FOR_THREE { Reserve::ForThree } else { Reserve::ForTwo };
+            decision.reserve = if awaits { reserve } else { Reserve::None };
         }
-        let zone = record.cert.zone();
-        let promised = match earlier {
-            Some(vote) if vote.given == record.weight() => vote.promised,
-            Some(vote) if vote.given < record.weight() => vote.promised.max(club.promise_to_newcomer(node, zone)),
-            None if record.life <= 1 => club.promise_to_newcomer(node, zone),
-            _ => club.promise(zone, club.decision),
-        };
         Some(SchemeVote {
-            scheme: club.decision.scheme,
-            awaited: club.decision.awaited,
+            present: RingDecision { decision, ring: self.ring_hash },
+            // Each node goes by its own memory. In the median vote, one stolen node could make a past up.
+            former: earlier.and_then(|vote| vote.former),
             choice: self.choice.map_or(0, |choice| choice.number),
-            promised,
-            given: record.weight(),
         })
     }
 }

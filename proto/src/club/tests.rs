@@ -1,14 +1,13 @@
-//! Clubs with signed votes, and the arithmetic on random histories.
+//! Clubs with signed votes.
 
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+mod histories;
 
 use super::*;
 use crate::cert::{Issuer, MemberCert, VaultCert};
 use crate::decree::{Owner, Ruling};
 use crate::id::VaultId;
 use crate::key::SecretKey;
-use crate::member::MemberRecord;
+use crate::member::{MemberRecord, Statement, Verdict};
 use crate::whereabouts::{Habits, SchemeVote, Whereabouts};
 use crate::wire::Table;
 
@@ -29,6 +28,12 @@ fn vault(number: usize) -> VaultId {
 
 fn scheme(text: &str) -> Scheme {
     text.parse().unwrap()
+}
+
+/// A vote that follows on no ring, as version 0.5 casts it.
+fn vote_for(text: &str, reserve: Reserve) -> Option<SchemeVote> {
+    let present = RingDecision { decision: Decision { scheme: scheme(text), reserve }, ring: 0 };
+    Some(SchemeVote { present, former: None, choice: 0 })
 }
 
 struct SignedClub(MemberTable);
@@ -78,14 +83,22 @@ impl SignedClub {
         for number in (0..self.0.records().count()).rev() {
             let mut club = self.club();
             club.move_if_harmless();
-            if self.0.confirms(&node(number)) && outdated_nodes(&self.0).all(|old| old != node(number)) {
+            let is_there = self.0.members().any(|record| record.node() == node(number));
+            if is_there && self.0.confirms(&node(number)) && outdated_nodes(&self.0).all(|old| old != node(number)) {
                 self.cast(number, club.vote(&self.0, node(number)));
             }
         }
     }
 
+    fn lose(&mut self, number: usize) {
+        let generation = self.0.record(&node(number)).unwrap().generation;
+        self.0.add_statement(Statement::issue(&key(99), node(number), Verdict::Lost { generation }, 0));
+        self.all_vote();
+    }
+
+    /// The club while nobody stores anything.
     fn club(&self) -> Club {
-        Club::of(&self.0, &Aged::default())
+        Club { has_books: true, ..Club::of(&self.0, &Aged::default()) }
     }
 }
 
@@ -114,7 +127,7 @@ fn laptops_are_offered_more_parity_and_pay_only_for_that() {
     let mut club = SignedClub::of(&[2000; 8]).club();
     club.disks.iter_mut().for_each(|disk| disk.machine.uptime = 0.4);
     assert_eq!(club.safer(), Some(scheme("2+6")));
-    club.apply(&Change::Choose(scheme("2+6")));
+    club.apply(&[Change::Choose(scheme("2+6"))]);
     assert!(price(&club) <= 5.5);
 }
 
@@ -122,19 +135,19 @@ fn laptops_are_offered_more_parity_and_pay_only_for_that() {
 fn a_club_of_two_names_a_third_copy_and_keeps_its_room_with_three() {
     let signed = SignedClub::of(&[900, 900]);
     assert_eq!(signed.club().signed_scheme(), scheme("1+2"));
-    for (capacity, expected) in [(900 * GB, "1+2"), (800 * GB, "1+2"), (20 * GB, "1+1")] {
+    for (capacity, expected) in [(900 * GB, "1+2"), (2000 * GB, "1+2"), (20 * GB, "1+1")] {
         let after = signed.club().foresee(&[Change::Join { zone: "new".into(), capacity }]);
         assert_eq!(after.scheme, expected);
-        assert!(after.members[0].room >= Prospect::of_founder(900 * GB).files, "{after}");
+        assert!(after.members[0].room + 1 >= Prospect::of_founder(900 * GB).files, "{after}");
     }
-    assert_eq!(Prospect::of(&SignedClub::of(&[900]).0, "new", 0, 900 * GB).files / GB, 199);
+    assert_eq!(Prospect::of(&SignedClub::of(&[900]).0, "new", 0, 900 * GB).files / GB, 239);
 }
 
 #[test]
 fn small_disks_move_nothing_until_a_person_has_chosen() {
     let mut signed = SignedClub::of(&[1600, 1600, 100, 100]);
     assert_eq!((signed.club().scheme().m(), signed.club().safer().map(Scheme::m)), (1, Some(2)));
-    assert_eq!(signed.club().disks_for_next_loss(), Some(NeededDisks { machines: 2, bytes: 1600 * GB }));
+    assert_eq!(signed.club().disks_for_next_loss(), Some(NeededDisks { machines: 1, bytes: 1600 * GB }));
     for chosen in ["2+2", "1+1"].map(scheme) {
         signed.0.merge(&signed.0.choose_scheme(&key(99), chosen));
         assert_eq!(signed.club().scheme(), chosen);
@@ -166,8 +179,7 @@ fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_decre
         let thief = Issuer { key: &stolen, mandate: mandate.as_ref() };
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
         signed.0.merge(&signed.0.decree(thief, [Ruling::Scheme(scheme(wish), 20)]));
-        let vote = SchemeVote { scheme: scheme(wish), awaited: 3, choice: 0, promised: u64::MAX, given: 0 };
-        (4..20).chain([0]).for_each(|number| signed.cast(number, Some(vote)));
+        (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, Reserve::ForThree)));
         assert_eq!(signed.club().scheme(), scheme("2+2"));
         signed.all_vote();
         assert_eq!(signed.club().scheme(), scheme("2+2"));
@@ -177,8 +189,7 @@ fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_decre
 #[test]
 fn a_vote_with_too_little_parity_is_void_even_from_most_nodes() {
     let mut signed = SignedClub::of(&[100; 5]);
-    let vote = SchemeVote { scheme: scheme("4+1"), awaited: 0, choice: 0, promised: 0, given: 0 };
-    (0..3).for_each(|number| signed.cast(number, Some(vote)));
+    (0..3).for_each(|number| signed.cast(number, vote_for("4+1", Reserve::None)));
     assert_eq!(signed.club().scheme(), scheme("2+2"));
 }
 
@@ -188,7 +199,7 @@ fn the_first_vote_after_an_upgrade_decides_nothing() {
     for software in ["potluck 0.4.0", NEW] {
         (0..6).for_each(|number| signed.run(number, 100, software, (&key(99)).into()));
     }
-    signed.cast(0, Some(SchemeVote { scheme: scheme("1+1"), awaited: 0, choice: 0, promised: 0, given: 0 }));
+    signed.cast(0, vote_for("1+1", Reserve::None));
     assert!(!signed.club().is_recorded());
     assert_eq!(signed.club().scheme(), scheme("2+4"));
 }
@@ -205,7 +216,7 @@ fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
 #[test]
 fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
     let mut club = SignedClub::of(&[120, 360, 240, 240, 160]).club();
-    club.apply(&Change::Choose(scheme("2+3")));
+    club.apply(&[Change::Choose(scheme("2+3"))]);
     club.members.iter_mut().for_each(|member| member.account.taken_bytes = 110 * GB);
     assert_eq!(club.roomier(&vault(1)), Some(scheme("2+2")));
 }
@@ -225,43 +236,134 @@ fn a_newcomer_hears_which_disk_limits_it_and_what_a_quota_holds() {
     assert!(small.files < large.files && large.files == larger.files && small.limit.is_none());
     assert!(large.limit.unwrap().contains(&node(0).short()));
     let files = |(zone, quota)| Prospect::of(&table, zone, quota, 0).files / GB;
-    assert_eq!([("new", 0), ("new", 40 * GB), ("0", 0)].map(files), [0, 20, 33]);
+    assert_eq!([("new", 0), ("new", 40 * GB), ("0", 0)].map(files), [0, 20, 39]);
 }
 
 #[test]
-fn a_machine_that_is_full_for_now_does_not_raise_a_newcomers_promise() {
-    let mut club = SignedClub::of(&[100; 5]).club();
-    let new = club.next_node();
-    club.machines.get_mut(&node(1)).unwrap().is_full = true;
-    club.apply(&Change::Join { zone: "new".into(), capacity: 300 * GB });
-    assert!(!club.clone().move_if_harmless());
-    club.machines.get_mut(&new).unwrap().promised = Some(club.promise_to_newcomer(new, "new"));
-    club.machines.get_mut(&node(1)).unwrap().is_full = false;
-    club.move_if_harmless();
-    assert_eq!(club.scheme(), scheme("3+3"));
-}
-
-#[test]
-fn an_overfull_club_does_not_move_below_a_promise() {
-    let mut club = SignedClub::of(&[60, 300, 300, 300]).club();
-    club.decision = scheme("2+2").into();
-    club.machines.values_mut().for_each(|machine| machine.held = 52 * GB);
-    club.members.iter_mut().find(|member| member.account.vaults == [vault(1)]).unwrap().account.taken_bytes = 100 * GB;
-    club.members.iter_mut().find(|member| member.account.vaults == [vault(2)]).unwrap().account.taken_bytes = 108 * GB;
-    let mut moves_despite = |promised| {
-        club.machines.get_mut(&node(0)).unwrap().promised = Some(promised * GB);
-        club.clone().move_if_harmless()
-    };
-    assert!(moves_despite(12) && !moves_despite(19));
-}
-
-#[test]
-fn the_third_copy_needs_no_books_unless_the_third_disk_is_the_smallest() {
-    for (third, expected) in [(240, "1+2"), (100, "1+1")] {
-        let mut signed = SignedClub::of(&[240, 160]);
-        signed.run(2, third, NEW, (&key(99)).into());
-        assert_eq!(signed.club().scheme(), scheme(expected));
+fn the_unequal_friends_of_the_manual_get_the_second_loss() {
+    let mut signed = SignedClub::of(&[1000]);
+    let steps =
+        [(500, "1+1", 133.0), (1000, "1+2", 133.0), (4000, "1+2", 267.0), (2000, "1+2", 267.0), (2000, "2+2", 400.0)];
+    for (joins, expected, room) in steps {
+        signed.join(joins, NEW);
+        let club = signed.club();
+        assert_eq!(club.scheme(), scheme(expected));
+        assert!((club.whole_share("0") / overhead(club.scheme()) / GB as f64 - room).abs() < 1.0, "{expected}");
     }
+}
+
+#[test]
+fn a_scheme_returns_with_its_machines_even_if_it_was_chosen() {
+    for (chosen, meanwhile) in [("2+2", "1+2"), ("1+3", "1+2")] {
+        let mut signed = SignedClub::of(&[1600, 1600, 100, 100]);
+        signed.0.merge(&signed.0.choose_scheme(&key(99), scheme(chosen)));
+        signed.all_vote();
+        signed.lose(3);
+        assert_eq!(signed.club().scheme(), scheme(meanwhile));
+        signed.run(3, 100, NEW, (&key(99)).into());
+        assert_eq!(signed.club().scheme(), scheme(chosen));
+        signed.all_vote();
+        assert_eq!(signed.club().scheme(), scheme(chosen));
+    }
+}
+
+#[test]
+fn a_chosen_scheme_returns_after_two_machines_were_lost() {
+    let mut signed = SignedClub::of(&[100; 6]);
+    signed.0.merge(&signed.0.choose_scheme(&key(99), scheme("2+4")));
+    signed.all_vote();
+    [4, 5].into_iter().for_each(|number| signed.lose(number));
+    assert_eq!(signed.club().scheme(), scheme("2+2"));
+    for number in [4, 5] {
+        signed.run(number, 100, NEW, (&key(99)).into());
+        signed.all_vote();
+    }
+    assert_eq!(signed.club().scheme(), scheme("2+4"));
+}
+
+#[test]
+fn a_wider_scheme_does_not_return_with_a_machine_that_is_not_vetted() {
+    let mut signed = SignedClub::of(&[100; 4]);
+    let wide = signed.club().ring_hash;
+    signed.lose(3);
+    let vote = record::vote_of(&signed.0, &node(0)).unwrap();
+    assert_eq!([3, 4].map(|vetted| vote.on_ring(wide, vetted).present.decision.scheme), ["1+2", "2+2"].map(scheme));
+}
+
+#[test]
+fn third_copies_have_room_while_the_vote_on_the_third_machine_waits() {
+    let mut signed = SignedClub::of(&[900, 900]);
+    let before = signed.club().whole_share("0");
+    signed.run(2, 900, NEW, (&key(99)).into());
+    assert_eq!(signed.club().scheme(), scheme("1+1"));
+    assert!(signed.club().whole_share("0") >= 1.499 * before);
+}
+
+#[test]
+fn a_scheme_does_not_return_with_a_much_smaller_machine() {
+    let mut signed = SignedClub::of(&[1000; 4]);
+    signed.lose(3);
+    signed.join(10, NEW);
+    assert_eq!(signed.club().scheme(), scheme("1+2"));
+}
+
+#[test]
+fn no_move_counts_on_a_machine_that_was_not_heard_since_the_join() {
+    let mut signed = SignedClub::of(&[100; 3]);
+    signed.run(3, 100, NEW, (&key(99)).into());
+    assert_eq!(signed.club().scheme(), scheme("1+2"));
+    for number in 1..4 {
+        signed.cast(number, signed.club().vote(&signed.0, node(number)));
+    }
+    assert!(!signed.club().has_heard_all(|up| *up != node(0)) && signed.club().has_heard_all(|up| *up == node(0)));
+    signed.cast(0, signed.club().vote(&signed.0, node(0)));
+    assert!(signed.club().has_heard_all(|_| false));
+}
+
+#[test]
+fn without_books_a_move_must_suit_full_shares() {
+    for (third, expected) in [(160, "1+2"), (100, "1+1")] {
+        let mut signed = SignedClub::of(&[160, 160]);
+        signed.run(2, third, NEW, (&key(99)).into());
+        let mut club = Club::of(&signed.0, &Aged::default());
+        club.move_if_harmless();
+        assert_eq!(club.scheme(), scheme(expected));
+    }
+}
+
+#[test]
+fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
+    for (taken, reserve) in [(200, Reserve::Kept), (450, Reserve::None)] {
+        let mut club = SignedClub::of(&[900, 900]).club();
+        club.members[0].account.taken_bytes = taken * GB;
+        club.apply(&[Change::Join { zone: "new".into(), capacity: 200 * GB }]);
+        assert_eq!(club.decision, Decision { scheme: scheme("1+1"), reserve });
+        assert!(club.limits(club.decision)[0] > 1.5 * (taken * GB) as f64);
+    }
+}
+
+#[test]
+fn an_upgraded_club_of_two_copies_keeps_its_shares_until_it_can_move_up() {
+    let mut signed = SignedClub::of(&[1000; 4]);
+    (0..4).for_each(|number| signed.cast(number, vote_for("1+1", Reserve::None)));
+    let mut club = signed.club();
+    let before = club.limits(club.decision);
+    assert_eq!(before[0] as u64 / GB, 799);
+    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 790 * GB);
+    assert!(club.move_if_harmless());
+    assert_eq!((club.scheme(), club.limits(club.decision)), (scheme("2+2"), before));
+}
+
+#[test]
+fn a_preview_says_when_the_data_no_longer_fits() {
+    let mut club = SignedClub::of(&[100; 5]).club();
+    club.machines.values_mut().for_each(|machine| machine.held = 75 * GB);
+    let less = |gigabytes| Change::Resize { node: node(4), capacity: gigabytes * GB };
+    let overfills = |change| club.foresee(&[change]).overfills;
+    assert_eq!([less(50), less(1), Change::Leave(node(4))].map(overfills), [false, false, false]);
+    club.machines.values_mut().for_each(|machine| machine.held = 85 * GB);
+    let overfills = |change| club.foresee(&[change]).overfills;
+    assert_eq!([less(50), less(10), Change::Leave(node(4))].map(overfills), [false, true, true]);
 }
 
 #[test]
@@ -296,68 +398,7 @@ fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
 }
 
 #[test]
-fn a_member_without_a_machine_is_promised_no_room() {
+fn a_member_without_a_machine_is_shown_no_room() {
     let words = SignedClub::of(&[100; 2]).club().foresee(&[Change::Retire(node(0))]).to_string();
     assert!(words.contains("\"0\" gives no space") && words.contains("\"1\" has room"), "{words}");
-}
-
-/// Lets each member take a random part of its share.
-fn fill(club: &mut Club, rng: &mut StdRng) {
-    let limits = club.limits(club.decision, Horizon::Sure);
-    for (member, limit) in club.members.iter_mut().zip(limits) {
-        member.account.taken_bytes = (limit * rng.random_range(0.0..0.95)) as u64;
-    }
-    let disks = club.disks();
-    let part = club.members.iter().map(|it| it.account.taken_bytes as f64).sum::<f64>() / disks.room() as f64;
-    club.machines.iter_mut().for_each(|(node, machine)| machine.held = (part * disks.usable(node) as f64) as u64);
-}
-
-#[test]
-#[ignore = "slow"]
-fn in_ten_thousand_histories_no_join_harms_and_no_change_weakens() {
-    let pairs = [[500, 500], [4000, 300], [1000, 2000]].map(|sizes| SignedClub::of(&sizes).club());
-    let mut moves = 0;
-    for seed in 0..10_000 {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let mut club = pairs[rng.random_range(0..pairs.len())].clone();
-        let spread: f64 = [1.0, 4.0, 100.0][rng.random_range(0..3)];
-        for step in 0..rng.random_range(1..=12) {
-            fill(&mut club, &mut rng);
-            let before = club.clone();
-            if club.machines.len() > 2 && rng.random_ratio(1, 4) {
-                let gone = *club.machines.keys().nth(rng.random_range(0..club.machines.len())).unwrap();
-                club.apply(&Change::Leave(gone));
-                club.move_if_harmless();
-            } else {
-                let capacity = (500.0 * GB as f64 * spread.powf(rng.random_range(-0.5..0.5))) as u64;
-                let zone = format!("friend {step}");
-                let new = club.next_node();
-                club.apply(&Change::Join { zone: zone.clone(), capacity });
-                club.machines.get_mut(&new).unwrap().promised = Some(club.promise_to_newcomer(new, &zone));
-                moves += usize::from(club.move_if_harmless());
-                club.merits.clear();
-                assert_unharmed(&before, &club, seed);
-            }
-            let kept = crate::planner::losses_survived(before.scheme(), club.machines.len());
-            assert!(club.scheme().m() >= kept.max(1) && club.scheme().n() <= club.machines.len(), "seed {seed}");
-            assert!(
-                club.limits(club.decision, Horizon::Sure).iter().sum::<f64>() <= club.disks().room() as f64,
-                "seed {seed}"
-            );
-        }
-    }
-    assert!(moves > 1000, "{moves}");
-}
-
-fn assert_unharmed(before: &Club, after: &Club, seed: u64) {
-    let third_copy = overhead(before.signed_scheme()) / overhead(before.scheme());
-    let limits =
-        before.limits(before.decision, Horizon::Sure).into_iter().zip(after.limits(after.decision, Horizon::Sure));
-    for (member, (old, new)) in before.members.iter().zip(limits) {
-        let own = before.ring().find(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
-        let promised = own.and_then(|(_, machine)| machine.promised).unwrap_or(0) as f64;
-        assert!(new >= third_copy * member.account.taken_bytes as f64, "seed {seed}: a backup stops");
-        let owed = promised.min(old / overhead(before.scheme()));
-        assert!(new / overhead(after.scheme()) >= 0.98 * owed, "seed {seed}: a promise is broken");
-    }
 }

@@ -8,6 +8,8 @@ use crate::human::{many, rough};
 /// Most members that are listed.
 const LISTED: usize = 16;
 
+const OVERFULL: &str = "What is stored no longer fits on the disks with all its spare pieces.";
+
 const NO_WAY_IN: &str = "No machine can be reached from outside any more, so no backup and no recovery finds the club. \
                          First open a port for another machine: 'potluck node doctor' there says how.";
 
@@ -59,14 +61,14 @@ impl fmt::Display for Consequences {
         if self.moved_bytes > 0 {
             write!(f, "\n  About {} move between the machines.", rough(self.moved_bytes))?;
         }
-        let mut warnings = [(self.loses_way_in, NO_WAY_IN), (self.loses_inviter, NO_INVITER)].into_iter();
-        warnings.try_for_each(|(holds, text)| if holds { write!(f, "\n  {text}") } else { Ok(()) })
+        let warnings = [(self.overfills, OVERFULL), (self.loses_way_in, NO_WAY_IN), (self.loses_inviter, NO_INVITER)];
+        warnings.into_iter().try_for_each(|(holds, text)| if holds { write!(f, "\n  {text}") } else { Ok(()) })
     }
 }
 
 impl fmt::Display for NeededDisks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let machines = many(self.machines as u64, "more machine", "more machines");
-        write!(f, "With {machines} of {}, data would survive one more loss at nobody's expense.", rough(self.bytes))
+        write!(f, "With {machines} of {}, data would survive one more loss.", rough(self.bytes))
     }
 }

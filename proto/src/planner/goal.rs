@@ -1,4 +1,4 @@
-//! The schemes that a club aims for: the most room that survives enough losses.
+//! Ranks the schemes for a club, and picks those that are worth a person's choice.
 
 use std::cmp::Reverse;
 
@@ -17,8 +17,30 @@ const OVERHEAD_LIMIT: usize = 4;
 /// A scheme with this part of the best room is as good, and wins if it survives more losses.
 const AS_ROOMY: f64 = 0.95;
 
+/// In a ranking, a further loss is worth this factor of room.
+const LOSS_WORTH: f64 = 1.05;
+
 impl Planner {
-    /// The scheme that a club of these machines aims for.
+    /// All schemes that fit these machines, the best first.
+    pub(crate) fn ranked(&self) -> Vec<Scheme> {
+        let mut all = Vec::from_iter(self.fitting(1));
+        all.sort_by_cached_key(|scheme| Reverse(self.rank(*scheme)));
+        all
+    }
+
+    /// The greater is better: two losses come first, and then the room.
+    pub(crate) fn rank(&self, scheme: Scheme) -> (usize, u128) {
+        (scheme.m().min(2), (self.room_by_zones(scheme) * LOSS_WORTH.powi(scheme.m() as i32)) as u128)
+    }
+
+    /// The schemes that fit these machines, and survive at least so many `losses`.
+    fn fitting(&self, losses: usize) -> impl Iterator<Item = Scheme> {
+        // With less parity than data, a put would need nearly all machines.
+        let with_k = move |k: usize| (k.max(losses)..=(OVERHEAD_LIMIT - 1) * k).flat_map(move |m| Scheme::new(k, m));
+        (1..=K_LIMIT).flat_map(with_k).filter(|scheme| scheme.n() <= self.machines.len())
+    }
+
+    /// The scheme with the most room among those that are safe and readable enough.
     #[doc(hidden)]
     #[must_use]
     pub fn goal(&self) -> Scheme {
@@ -39,9 +61,7 @@ impl Planner {
     pub(crate) fn best_for(&self, losses: usize) -> Vec<Scheme> {
         // More machines than the widest stripe make a file depend on more of them, and that needs more parity.
         let beyond_a_club = (self.machines.len() > 2 * K_LIMIT).then(|| self.scheme()).filter(|it| it.m() >= losses);
-        // With less parity than data, a put would need nearly all machines.
-        let with_k = |k: usize| (k.max(losses)..=(OVERHEAD_LIMIT - 1) * k).flat_map(move |m| Scheme::new(k, m));
-        let all = Vec::from_iter((1..=K_LIMIT).flat_map(with_k).filter(|it| it.n() <= self.machines.len()));
+        let all = Vec::from_iter(self.fitting(losses));
         let judged = Vec::from_iter(all.iter().map(|scheme| (*scheme, self.readable(*scheme))));
         let most = judged.iter().map(|(_, readable)| *readable).fold(0.0, f64::max);
         let readable = judged.into_iter().filter(|(_, readable)| *readable >= most).map(|(scheme, _)| scheme);
@@ -54,14 +74,8 @@ impl Planner {
         best
     }
 
-    /// Whether a `new` scheme gains losses or room, and gives up neither losses nor readability.
-    pub(crate) fn improves(&self, old: Scheme, new: Scheme) -> bool {
-        let gains_room = self.room_by_zones(new) * AS_ROOMY > self.room_by_zones(old);
-        (new.m() > old.m() || (new.m() == old.m() && gains_room)) && self.readable(new) >= self.readable(old)
-    }
-
     /// How readable a file is, as far as that matters.
-    fn readable(&self, scheme: Scheme) -> f64 {
+    pub(crate) fn readable(&self, scheme: Scheme) -> f64 {
         self.odds(scheme).readable.min(READABLE)
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Planner, losses_survived};
+use super::{Planner, fits, losses_survived};
 use crate::member::MemberTable;
 use crate::scheme::stripes_of_file;
 use crate::stripe::Scheme;
@@ -42,7 +42,7 @@ pub struct Odds {
     pub yearly_loss: f64,
     /// The milliseconds that this assumes from the loss of a machine until its shards are rebuilt.
     pub rebuild_ms: u64,
-    /// The part of that until somebody brings a machine, as all others have a shard already.
+    /// The part of that until somebody brings a machine, as the others have a shard already, or lack the room.
     pub replacement_ms: u64,
     /// The most milliseconds that a machine takes to read all its shards once, if any has said so. Damage on a disk can
     /// stay unnoticed for that long.
@@ -62,7 +62,7 @@ impl Planner {
     /// The prospects of data with this scheme on these machines, while they hold so little that a day rebuilds it.
     #[must_use]
     pub fn odds(&self, scheme: Scheme) -> Odds {
-        self.odds_after(scheme, DAY_MS)
+        self.odds_after(scheme, DAY_MS, 0)
     }
 
     /// The prospects in a cluster, by what its fullest member holds and how fast its members repair.
@@ -72,7 +72,9 @@ impl Planner {
         let stored = table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
         let work_ms = planner.work_ms(scheme, stored.unwrap_or(0), replies.iter().map(|status| status.repair_rate));
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
-        Odds { scrub_ms, ..planner.odds_after(scheme, work_ms) }
+        let by_records = table.members().map(|record| record.used()).fold(0, u64::saturating_add);
+        let by_reports = replies.iter().map(|status| status.used).fold(0, u64::saturating_add);
+        Odds { scrub_ms, ..planner.odds_after(scheme, work_ms, by_records.max(by_reports)) }
     }
 
     /// The milliseconds in which the other machines rebuild so many `stored` bytes. Each reads k shards and places one,
@@ -85,8 +87,10 @@ impl Planner {
         ((stored as f64 * (scheme.k() + 1) as f64 * 1e3 / (others as f64 * rate as f64)) as u64).max(DAY_MS)
     }
 
-    pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64) -> Odds {
-        let has_free_machine = scheme.n() < self.not_tiny();
+    /// `stored` is the bytes of shards on all machines.
+    pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64, stored: u64) -> Odds {
+        let without_largest = self.machines.iter().skip(1).map(|machine| machine.capacity);
+        let has_free_machine = scheme.n() < self.not_tiny() && fits(without_largest, scheme.n(), stored);
         let replacement_ms = if has_free_machine { 0 } else { REPLACEMENT.as_millis() as u64 };
         let rebuild_ms = (WAIT_MS + replacement_ms).saturating_add(work_ms);
         let lost = Odds { readable: 0.0, yearly_loss: 1.0, rebuild_ms, replacement_ms, scrub_ms: None };

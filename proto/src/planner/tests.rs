@@ -93,13 +93,20 @@ fn the_odds_of_equal_machines_have_their_closed_values() {
 fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
     let (club, scheme) = (Planner::of_equals(4, 0.8), of("2+2"));
     let found = |stored, rates: &[u64]| {
-        let odds = club.odds_after(scheme, club.work_ms(scheme, stored, rates.iter().copied()));
+        let odds = club.odds_after(scheme, club.work_ms(scheme, stored, rates.iter().copied()), 0);
         (odds.rebuild_ms / 86_400_000, (1e-1 / odds.yearly_loss).round())
     };
     assert_eq!(found(1 << 30, &[]), (34, 68.0));
     assert_eq!(found(4_000_000_000_000, &[0, 0]), (51, 29.0));
     assert_eq!(found(4_000_000_000_000, &[0, 1, 20_000_000, u64::MAX]), (35, 63.0));
-    assert!(club.odds_after(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter())).yearly_loss > 0.9);
+    assert!(club.odds_after(scheme, club.work_ms(scheme, u64::MAX, [1].into_iter()), 0).yearly_loss > 0.9);
+}
+
+#[test]
+fn the_odds_count_on_a_spare_machine_only_while_the_data_fits_there() {
+    let waits = |sizes: &[u64], stored| disks(sizes).odds_after(of("2+2"), 0, stored * MB).replacement_ms > 0;
+    assert!(!waits(&[60, 60, 60, 60, 10], 30) && waits(&[60, 60, 60, 60, 10], 96));
+    assert!(!waits(&[60; 5], 200) && waits(&[60; 5], 240));
 }
 
 #[test]
@@ -121,5 +128,11 @@ fn a_growing_cluster_does_not_recode_at_every_join() {
     }
     assert_eq!(recodes, [2, 3, 6, 10]);
     assert!(is_worth_recoding(of("2+2"), of("1+2"), 3), "the fourth machine has left");
-    assert!(is_worth_recoding(of("2+2"), of("1+1"), 3) && !is_worth_recoding(of("3+5"), of("3+4"), 7));
+    assert!(!is_worth_recoding(of("3+5"), of("3+4"), 7));
+}
+
+#[test]
+fn no_unasked_recode_leaves_fewer_than_two_spare_shards_on_three_machines() {
+    assert!(!is_worth_recoding(of("2+2"), of("1+1"), 3) && !is_worth_recoding(of("3+3"), of("1+1"), 3));
+    assert!(is_worth_recoding(of("2+2"), of("1+1"), 2), "any loss would take all");
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::SHARED;
 use crate::id::NodeId;
 use crate::member::{MemberTable, SignedRecord, Standing};
 use crate::planner::{Machine, for_shards, room_for_shards};
@@ -84,6 +85,11 @@ impl Disks {
             }
         }
         all
+    }
+
+    /// The share of a member with these machines, which have `earned` so many bytes.
+    pub(crate) fn share(&self, own: Contribution, earned: f64) -> f64 {
+        self.part * earned.min(SHARED * own.earnable)
     }
 
     /// Whether a founder is alone, and keeps room for friends.

@@ -122,7 +122,7 @@ fn what_the_founder_has_stored_alone_takes_no_share_from_the_first_friend() {
     club.books[0].taken.push(Taken { vault: long_mark(&vault(0)), bytes: 300 * GB, daily: 0 });
     assert_eq!(club.share(1), promised);
     club.books[1].taken.push(Taken { vault: long_mark(&vault(0)), bytes: 90 * GB, daily: 0 });
-    assert!(club.share(1) <= 20 * GB, "its second copy does");
+    assert_eq!(club.share(1), promised, "nor does its second copy");
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
     club.table.add_vault(VaultCert::issue(&key(99), vault(0), 250 * GB, 1));
     club.take(0, 200 * GB, GB);
     assert_eq!((club.account(0).allowed_bytes, club.account(0).days_left), (Some(250 * GB), None));
-    assert!(club.share(1) + club.share(2) <= club.disks.room() - 199 * GB);
+    assert_eq!(club.share(1), Club::new(&[100 * GB; 3]).share(1), "no share depends on how full the disks are");
     club.take(0, 200 * GB, 4 * GB);
     assert_eq!(club.account(0).days_left, Some(13));
 }

@@ -1,12 +1,13 @@
 //! A club's life: from one member to eight and back to three, with locked members whose shares are half full.
 //!
 //! `changes` has what happens to the club, and `members` what each does at night and about its problems. Vaults run the
-//! real commands, and nodes get the calls that their commands send. The oracle has four rules:
+//! real commands, and nodes get the calls that their commands send. The oracle has five rules:
 //!
-//! 1. A join stops nobody's backups, and leaves everybody the room that the set-up has promised.
-//! 2. After any other change, all backups go on within a day if the members do what their problems say.
-//! 3. The forecast of a change has the right scheme, and each member's room within a tenth.
-//! 4. Nothing is lost.
+//! 1. A join stops nobody's backups, and leaves everybody a third of their room.
+//! 2. A holiday changes neither the scheme nor the others' room. After months away, a machine brings the scheme back.
+//! 3. After any other change, all backups go on within a day if the members do what their problems say.
+//! 4. The preview of a change has the right scheme, and each member's room within a tenth.
+//! 5. Nothing is lost.
 
 mod changes;
 mod forecast;
@@ -136,6 +137,7 @@ impl ClubLife {
         match self.rng.random_range(0..10) {
             0 | 1 if self.bears_a_loss().await? => self.die_and_replace(at).await,
             2 => self.resize(at).await,
+            3..=5 if self.friends.len() > 2 && self.bears_a_loss().await? => self.go_away(at).await,
             _ => Ok(()),
         }
     }

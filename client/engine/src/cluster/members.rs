@@ -123,8 +123,8 @@ struct State {
     table: Arc<MemberTable>,
     digest: Digest,
     ring: Arc<Ring>,
-    /// The planner's scheme for this table, once it was asked for.
-    club: Option<Arc<Club>>,
+    /// Worked out for this table when it is first asked for.
+    club: Option<KnownClub>,
     aged: Aged,
     /// Nodes reported up; empty until a node has reported.
     said_up: BTreeSet<NodeId>,
@@ -138,6 +138,13 @@ struct State {
     cut_off: Option<Disconnected>,
     /// Further addresses of nodes, the best first.
     shortcuts: Vec<NodeAddress>,
+}
+
+#[derive(Debug)]
+struct KnownClub {
+    voted: Arc<Club>,
+    /// After the moves that suit even full shares. The nodes vote for those within seconds, unless a machine is off.
+    moved: Arc<Club>,
 }
 
 /// Tracks the cluster's members.
@@ -231,10 +238,17 @@ impl Members {
         self.state.lock().peer(node)
     }
 
-    /// The club of these members, as far as their table tells.
+    /// The club of these members, as far as their table tells. A backup that begins right after a join may last for
+    /// days, so it does not wait for the votes on a move that is certain.
     pub(crate) fn club(&self) -> Arc<Club> {
-        let State { club, table, aged, .. } = &mut *self.state.lock();
-        club.get_or_insert_with(|| Arc::new(Club::of(table, aged))).clone()
+        let State { club, table, aged, said_up, .. } = &mut *self.state.lock();
+        let KnownClub { voted, moved } = club.get_or_insert_with(|| {
+            let voted = Club::of(table, aged);
+            let mut moved = voted.clone();
+            moved.move_if_harmless();
+            KnownClub { voted: voted.into(), moved: moved.into() }
+        });
+        if voted.has_heard_all(|node| said_up.contains(node)) { moved.clone() } else { voted.clone() }
     }
 
     /// The club's scheme. While some members are new, a stripe must be readable from the others, even without the one

@@ -178,6 +178,12 @@ impl SegmentStore {
         Ok(self.bounds(&self.disk.space()?).room())
     }
 
+    /// The most bytes that the store could have on its disks, beside the other files there.
+    pub(crate) fn disk_holds(&self) -> std::io::Result<u64> {
+        let bounds = self.bounds(&self.disk.space()?);
+        Ok(bounds.used.saturating_add(bounds.free.saturating_sub(bounds.reserve)))
+    }
+
     fn bounds(&self, space: &Space) -> Bounds {
         Bounds {
             // Up to two segments are preallocated.

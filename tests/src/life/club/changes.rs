@@ -1,5 +1,6 @@
 //! What happens to a club's machines and members.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -9,6 +10,7 @@ use rand::RngExt;
 use super::forecast::Change;
 use super::{ClubLife, MB, MONTH};
 use crate::life::members::text;
+use crate::life::processes::field;
 
 impl ClubLife {
     pub(super) fn state_of(&self, machine: usize) -> admin::State {
@@ -74,7 +76,6 @@ impl ClubLife {
         let name = format!("friend-{}", self.desk.cluster.len());
         self.tell(format!("{name} joins with {} MB", capacity / MB));
         let rooms_before = self.rooms().await?;
-        let promised = self.prospect(&name, capacity)?;
         let forecast = self.foresee(&[Change::Join { zone: name.clone(), capacity }]).await?;
         let invite = admin::Invite { zone: name.clone(), ..Default::default() };
         let (machine, token) = self.bring_machine(invite, capacity).await?;
@@ -82,7 +83,7 @@ impl ClubLife {
         self.desk.swap(&mut computer);
         let sheet = text(&self.desk.top.join(format!("sheet-{name}")));
         self.desk.create_vault(&token, &sheet).await?;
-        self.enrol(&name, machine, capacity, sheet)?.promised = promised;
+        self.enrol(&name, machine, capacity, sheet)?;
         if self.rng.random() {
             self.govern(admin::Kind::Confirm(self.state_of(machine))).await?;
             self.pass_days(1).await;
@@ -91,16 +92,68 @@ impl ClubLife {
             self.pass_days(MONTH).await;
         }
         let rooms = self.check_forecast(forecast).await?;
-        for at in 0..self.friends.len() {
-            let name = &self.friends[at].name;
-            let owed = self.friends[at].promised.min(rooms_before.get(name).copied().unwrap_or(u64::MAX));
-            if rooms[name] < owed / 100 * 97 {
-                self.fault("a join breaks a promised room", format!("{name} has {} of {owed}", rooms[name]));
-                self.foresee(&[]).await?;
+        for (name, before) in self.of_present_members(rooms_before) {
+            // The founder alone has counted on friends with equal disks.
+            if self.friends.len() > 2 && rooms[&name] < before / 3 {
+                self.fault(
+                    "a join takes over two thirds of a room",
+                    format!("{name} has {} of {before}", rooms[&name]),
+                );
             }
         }
         self.night_after_join().await?;
         self.look_after_club().await
+    }
+
+    fn of_present_members(&self, mut rooms: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
+        rooms.retain(|name, _| self.friends.iter().any(|friend| friend.name == *name));
+        rooms
+    }
+
+    /// A member's machine is off for a holiday, or for months.
+    pub(super) async fn go_away(&mut self, at: usize) -> anyhow::Result<()> {
+        let is_holiday = self.rng.random_ratio(2, 3);
+        let days = if is_holiday { self.rng.random_range(3..=21) } else { 2 * MONTH };
+        let machine = self.friends[at].machine;
+        let name = self.friends[at].name.clone();
+        self.tell(format!("{name} is away for {days} days"));
+        let scheme = self.scheme().await?;
+        let rooms_before = self.rooms().await?;
+        self.desk.cluster.stop(machine).await;
+        self.pass_days(1).await;
+        self.settle().await;
+        self.pass_days(days - 1).await;
+        if is_holiday {
+            let meanwhile = self.scheme().await?;
+            if meanwhile.m() < scheme.m() {
+                self.fault("a holiday weakens the scheme", format!("{scheme} has become {meanwhile}"));
+            }
+            // Only those who invite are asked, and the founder does so for certain on its first machine.
+            if at > 0 && self.friends[0].machine == 0 && days != 7 {
+                let problems = field(&self.status(0).await?, "problems");
+                let is_asked = problems.as_array().into_iter().flatten().any(|problem| problem["kind"] == "absent");
+                if is_asked != (days > 7) {
+                    self.fault("the question about an absence is not on time", format!("{days} days: {problems}"));
+                }
+            }
+            let rooms = self.rooms().await?;
+            for (other, before) in self.of_present_members(rooms_before) {
+                if other != name && rooms[&other] < before / 100 * 95 {
+                    self.fault("a holiday cuts a room", format!("{other} has {} of {before}", rooms[&other]));
+                }
+            }
+        }
+        for why in self.night().await?.into_iter().filter(|_| is_holiday) {
+            self.fault("a holiday stops a backup", why);
+        }
+        self.desk.cluster.start(machine).await?;
+        self.settle().await;
+        self.pass_days(1).await;
+        let afterwards = self.scheme().await?;
+        if afterwards.m() < scheme.m() {
+            self.fault("a scheme does not return with its machine", format!("{scheme} has become {afterwards}"));
+        }
+        self.night().await.map(drop)
     }
 
     async fn night_after_join(&mut self) -> anyhow::Result<()> {
@@ -115,7 +168,6 @@ impl ClubLife {
         self.tell(format!("{} gives {} MB", self.friends[at].name, capacity / MB));
         let node = self.desk.cluster.id(self.friends[at].machine);
         let forecast = self.foresee(&[Change::Resize { node, capacity }]).await?;
-        self.accept_price(&forecast);
         self.give(at, capacity).await?;
         self.check_forecast(forecast).await?;
         self.night().await.map(drop)

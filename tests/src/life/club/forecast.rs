@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 pub(super) use potluck_proto::club::Change;
-use potluck_proto::club::{Club, Consequences, Prospect};
+use potluck_proto::club::{Club, Consequences};
 use potluck_proto::member::{Aged, Arrivals, MemberTable};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
@@ -34,12 +34,7 @@ impl ClubLife {
         Ok(all?.iter().any(|aged| aged.elders(&table).is_some()))
     }
 
-    /// The room that the set-up promises.
-    pub(super) fn prospect(&self, name: &str, capacity: u64) -> anyhow::Result<u64> {
-        Ok(Prospect::of(&*self.table()?, name, 0, capacity).files)
-    }
-
-    async fn scheme(&mut self) -> anyhow::Result<Scheme> {
+    pub(super) async fn scheme(&mut self) -> anyhow::Result<Scheme> {
         self.seat(self.host());
         let shown = field(&self.desk.run(&["vault", "scheme"]).await?, "scheme");
         Ok(shown.as_str().context("no scheme")?.parse()?)
@@ -56,19 +51,8 @@ impl ClubLife {
         Ok(accounts.as_array().context("status has no shares")?.iter().filter_map(room).collect())
     }
 
-    /// A person has seen this price and agreed, so the promises fall by as much.
-    pub(super) fn accept_price(&mut self, forecast: &Consequences) {
-        for member in &forecast.members {
-            let Some(friend) = self.friends.iter_mut().find(|friend| friend.name == member.name) else { continue };
-            if let Some(before) = member.room_before.filter(|before| *before > member.room) {
-                friend.promised = friend.promised * member.room / before;
-            }
-        }
-    }
-
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
         let forecast = self.foresee(&[Change::Choose(scheme)]).await?;
-        self.accept_price(&forecast);
         self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;
         self.check_forecast(forecast).await.map(drop)

@@ -31,29 +31,21 @@ pub(super) struct Friend {
     computer: Computer,
     pub(super) sheet: String,
     files: PathBuf,
-    /// Bytes of files: those that it has, that it was promised, and that it has uploaded again.
+    /// Bytes of files: those that it has, and those that it has uploaded again.
     pub(super) bytes: u64,
-    pub(super) promised: u64,
     pub(super) recoded: u64,
 }
 
 impl ClubLife {
     /// Makes the computer on the desk a member's.
-    pub(super) fn enrol(
-        &mut self,
-        name: &str,
-        machine: usize,
-        capacity: u64,
-        sheet: String,
-    ) -> anyhow::Result<&mut Friend> {
+    pub(super) fn enrol(&mut self, name: &str, machine: usize, capacity: u64, sheet: String) -> anyhow::Result<()> {
         let files = self.desk.top.join(name);
         fs::create_dir(&files)?;
         fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
         let computer = self.desk.computer();
-        let friend =
-            Friend { name: name.into(), machine, capacity, computer, sheet, files, bytes: 0, promised: 0, recoded: 0 };
+        let friend = Friend { name: name.into(), machine, capacity, computer, sheet, files, bytes: 0, recoded: 0 };
         self.friends.push(friend);
-        self.friends.last_mut().context("no member")
+        Ok(())
     }
 
     pub(super) fn seat(&mut self, at: usize) {
