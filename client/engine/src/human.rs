@@ -157,6 +157,20 @@ pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
     format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
 }
 
+/// A chance to one digit. Below one in a million, causes that no model knows are likelier.
+#[doc(hidden)]
+#[must_use]
+pub fn chance(part: f64) -> String {
+    if part < 1e-6 {
+        return "under 1 in a million".into();
+    }
+    if part > 0.5 {
+        return "likely".into();
+    }
+    let unit = 10_f64.powf((1.0 / part).log10().floor());
+    format!("about 1 in {}", (1.0 / part / unit).floor() * unit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

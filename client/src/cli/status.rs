@@ -225,7 +225,7 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
         }
     };
     table.fact("room for files", format!("about {}{limit}", human::size(room)));
-    let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), chance(reports.odds.yearly_loss));
+    let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), human::chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
     let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));
@@ -257,16 +257,4 @@ fn shares(status: &Status) -> Option<Table> {
         table.row([Cell::from(format!("{} more", all.len() - ACCOUNTS_SHOWN))]);
     }
     Some(table)
-}
-
-/// A chance to one digit. Below one in a million, causes that no model knows are likelier.
-fn chance(part: f64) -> String {
-    if part < 1e-6 {
-        return "under 1 in a million".into();
-    }
-    if part > 0.5 {
-        return "likely".into();
-    }
-    let unit = 10_f64.powf((1.0 / part).log10().floor());
-    format!("about 1 in {}", (1.0 / part / unit).floor() * unit)
 }

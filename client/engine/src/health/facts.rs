@@ -10,6 +10,7 @@ mod local;
 mod newcomers;
 pub(super) mod outlook;
 mod reports;
+pub(super) mod room_loss;
 mod waits;
 
 use std::time::Duration;
@@ -28,6 +29,7 @@ pub use self::local::{LocalFacts, ScheduledBackup};
 pub(super) use self::newcomers::Newcomer;
 use self::outlook::ClubOutlook;
 pub use self::reports::Reports;
+use self::room_loss::RoomLoss;
 use crate::archive::readable_snapshots;
 use crate::computers::{self, ComputerRecord};
 use crate::human;
@@ -96,6 +98,7 @@ pub struct Status {
     pub(super) club: Vec<Member>,
     pub(super) newcomers: Vec<Newcomer>,
     pub(super) outlook: ClubOutlook,
+    pub(super) room_loss: Option<RoomLoss>,
 }
 
 /// What is wrong with the vault as a whole.
@@ -163,6 +166,7 @@ impl Status {
         }
         if let Some(reports) = &self.reports {
             self.outlook = ClubOutlook::of(reports, &session.cluster().members().table(), session.vault_id());
+            self.room_loss = RoomLoss::find(session, reports);
         }
         self.sheet_doubt = session::outdated_sheet(session);
         self.waits.extend(session.coding_doubt());

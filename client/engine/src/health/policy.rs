@@ -123,6 +123,7 @@ table! {
     Cache       "cache"       None     0     365       High     false  LeftOut   None;
     NodeDown    "node-down"   None     6     7         High     false  Careful   None;
     NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
+    NodeSpace   "node-space"  None     24    90        Normal   false  Club      None;
     Room        "room"        None     0     7         High     false  Room      None;
     Thinning    "thinning"    None     0     7         High     false  Thinning  None;
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;
@@ -130,6 +131,8 @@ table! {
     Catalog     "catalog"     None     6     30        Normal   false  Upkeep    None;
     Mount       "mount"       None     0     365       Normal   false  LeftOut   None;
     Behind      "behind"      None     96    30        Normal   false  Club      None;
+    Absent      "absent"      None     0     14        Normal   false  Club      None;
+    LessRoom    "less-room"   None     24    365       Normal   false  Club      None;
     Spaceless   "spaceless"   None     96    30        Normal   false  Club      None;
     Unrepaired  "unrepaired"  None     96    90        Normal   false  Club      None;
     Inviter     "inviter"     None     96    90        Normal   false  Club      None;

@@ -3,7 +3,7 @@
 mod year;
 
 use potluck_proto::cert::MemberCert;
-use potluck_proto::id::{ClusterId, VaultId};
+use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberRecord, MemberTable, Standing};
 use potluck_proto::notice::Channel;
@@ -14,7 +14,8 @@ use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
 use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
 
-use super::facts::outlook::{DepartedMember, FailingDisk};
+use super::facts::outlook::{AbsentMachine, DepartedMember, FailingDisk, SmallDisk};
+use super::facts::room_loss::{RoomLoss, RoomLossCause};
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::cluster::NodeStatus;
@@ -66,6 +67,10 @@ fn healthy() -> Status {
             NOW,
         )
     }
+}
+
+fn absent_for(days: u64) -> AbsentMachine {
+    AbsentMachine { node: NodeId([3; 32]), label: "attic".into(), away_ms: days * DAY_MS }
 }
 
 fn troubled(kind: Kind) -> Status {
@@ -123,6 +128,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Cache => local.remarks = gap("cache"),
         Kind::NodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
         Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label: "attic".into(), is_own: true }),
+        Kind::NodeSpace => facts.outlook.small_disks.push(SmallDisk { label: "attic".into(), holds_bytes: 1 }),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
         Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
         Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),
@@ -130,6 +136,10 @@ fn troubled(kind: Kind) -> Status {
         Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
         Kind::Mount => local.omitted_mounts.push("/secret".into()),
         Kind::Behind => facts.faults.push(StateFault::Behind),
+        Kind::Absent => facts.outlook.absent.push(absent_for(7)),
+        Kind::LessRoom => {
+            facts.room_loss = Some(RoomLoss { before: 2, now: 1, since_ms: NOW, cause: RoomLossCause::Disks })
+        }
         Kind::Spaceless => facts.outlook.gives_nothing = true,
         Kind::Unrepaired => {
             reports.overview.stripes.short.push(Short { reason: Reason::TooFewNodes.into(), ..Short::default() })
@@ -223,6 +233,19 @@ fn the_manual_has_the_table() {
         assert!(rows[at].starts_with(&format!("| `{name}` |")), "{name}");
         assert_eq!(rows[Kind::ALL.len() + at], row.to_lowercase());
     }
+}
+
+#[test]
+fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
+    let asks = |mut facts: Status, days| {
+        facts.outlook.absent.push(absent_for(days));
+        facts.problems().iter().any(|problem| problem.kind == Kind::Absent)
+    };
+    assert!(!asks(healthy(), 6) && asks(healthy(), 7));
+    assert!(!asks(troubled(Kind::Quorum), 0) && asks(troubled(Kind::Quorum), 1));
+    let mut blocked = troubled(Kind::Quorum);
+    blocked.local.first_seen_ms.insert(Kind::Quorum, NOW - DAY_MS);
+    assert!(asks(blocked, 0));
 }
 
 #[test]

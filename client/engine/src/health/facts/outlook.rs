@@ -1,9 +1,10 @@
 //! What the club lacks, and what a person could choose for it.
 
 use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
-use potluck_proto::id::VaultId;
+use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::State;
 use potluck_proto::wire::StatusReply;
 
 use super::reports::Reports;
@@ -11,7 +12,7 @@ use super::reports::Reports;
 /// The club, as one member sees it.
 #[derive(Debug, Default)]
 pub(crate) struct ClubOutlook {
-    /// Its machines could carry more losses than its scheme does.
+    /// Three or more machines survive only one loss.
     pub(crate) misses_goal: bool,
     pub(crate) safer: Option<SchemeOffer>,
     pub(crate) needed_disks: Option<NeededDisks>,
@@ -26,6 +27,35 @@ pub(crate) struct ClubOutlook {
     /// The other members of that kind whose backups still take room.
     pub(crate) departed: Vec<DepartedMember>,
     pub(crate) failing_disks: Vec<FailingDisk>,
+    pub(crate) small_disks: Vec<SmallDisk>,
+    /// The machines that are away, if this member can retire them.
+    pub(crate) absent: Vec<AbsentMachine>,
+}
+
+/// A machine of this member whose disk holds less than it offers.
+#[derive(Debug)]
+pub(crate) struct SmallDisk {
+    pub(crate) label: String,
+    pub(crate) holds_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct AbsentMachine {
+    pub(crate) node: NodeId,
+    pub(crate) label: String,
+    /// For how long no node that answers has seen it; 0 if none says.
+    pub(crate) away_ms: u64,
+}
+
+impl AbsentMachine {
+    fn all(reports: &Reports) -> Vec<Self> {
+        let away = reports.overview.members.iter().filter(|member| member.state == State::Away);
+        Vec::from_iter(away.map(|member| {
+            let absences = reports.replies().flat_map(|(_, status)| &status.absences);
+            let times = absences.filter(|absence| absence.node == member.id.as_bytes()[..]).map(|absence| absence.ms);
+            Self { node: member.id, label: reports.label(member.id), away_ms: times.min().unwrap_or(0) }
+        }))
+    }
 }
 
 /// A machine that cannot write to its disk.
@@ -74,11 +104,17 @@ impl ClubOutlook {
             let vault = account.vaults.iter().copied().find(has_departed)?;
             Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
         });
-        let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status)).map(|(node, _)| {
-            let zones = table.owner(&own).zip(table.record(&node));
-            let is_own = zones.is_some_and(|(owner, record)| owner.zone == record.cert.zone());
-            FailingDisk { label: reports.label(node), is_own }
+        let is_own = |node: &NodeId| {
+            table.owner(&own).zip(table.record(node)).is_some_and(|(owner, record)| owner.zone == record.cert.zone())
+        };
+        let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status));
+        let failing_disks =
+            failing_disks.map(|(node, _)| FailingDisk { label: reports.label(node), is_own: is_own(&node) });
+        let small_disks = reports.replies().filter(|(node, _)| is_own(node)).filter_map(|(node, status)| {
+            Some(SmallDisk { label: reports.label(node), holds_bytes: status.disk_holds? })
         });
+        // The club's key is used on a machine that invites.
+        let can_retire = reports.inviters.iter().any(is_own);
         Self {
             misses_goal,
             safer: club.safer().and_then(offer),
@@ -91,6 +127,8 @@ impl ClubOutlook {
             gives_nothing: has_departed(&own),
             departed: departed.collect(),
             failing_disks: failing_disks.collect(),
+            small_disks: small_disks.collect(),
+            absent: if can_retire { AbsentMachine::all(reports) } else { Vec::new() },
         }
     }
 }

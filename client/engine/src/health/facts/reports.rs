@@ -112,6 +112,10 @@ impl Reports {
         replies(&self.nodes)
     }
 
+    pub(in crate::health) fn club_scheme(&self) -> Scheme {
+        self.club.scheme()
+    }
+
     /// The sum of one figure over all replies.
     pub fn sum(&self, figure: fn(&StatusReply) -> u64) -> u64 {
         self.replies().map(|(_, status)| figure(status)).fold(0, u64::saturating_add)

@@ -1,13 +1,22 @@
 //! What the club needs of its members after it has grown or shrunk. None of it changes the answer.
 
+use std::time::Duration;
+
 use potluck_proto::short::Reason;
 
 use super::ProblemList;
 use crate::health::facts::Status;
 use crate::health::facts::outlook::SchemeOffer;
+use crate::health::facts::room_loss::RoomLossCause;
 use crate::health::policy::ProblemKind;
 use crate::health::problem::Remedy;
 use crate::human;
+use crate::nightly::DAY_MS;
+
+/// After so long an absence, a person is asked whether the machine is gone for good. The second time applies while too
+/// few machines are on for backups.
+const ASK_AFTER_MS: u64 = 7 * DAY_MS;
+const ASK_BLOCKED_AFTER_MS: u64 = DAY_MS;
 
 /// A scheme's price, in a sentence.
 pub(super) fn terms(SchemeOffer { scheme, price }: &SchemeOffer) -> String {
@@ -28,8 +37,10 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     let outlook = &facts.outlook;
     if outlook.misses_goal || outlook.safer.is_some() {
         let advice = outlook.safer.iter().map(terms).chain(outlook.needed_disks.map(|disks| disks.to_string()));
+        let odds = facts.reports.as_ref().map(|reports| human::chance(reports.odds.yearly_loss));
+        let odds = odds.map(|odds| format!("The chance of a loss within a year is now {odds}."));
         list.add(ProblemKind::Scheme, "the club's data could survive more losses, but that would cost room")
-            .advise(Vec::from_iter(advice).join(" "))
+            .advise(Vec::from_iter(odds.into_iter().chain(advice)).join(" "))
             .offer(
                 outlook.safer.as_ref().map_or(Remedy::ReviewSchemes, |it| Remedy::ChooseScheme { scheme: it.scheme }),
             );
@@ -50,6 +61,12 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
                  restart that machine. If this comes back, replace the disk.",
             );
     }
+    for disk in &outlook.small_disks {
+        let holds = human::size(disk.holds_bytes);
+        list.add(ProblemKind::NodeSpace, format!("the disk of your machine {} has room for only {holds}", disk.label))
+            .about(&disk.label)
+            .advise("That is less than you offer, and only so much counts. Remove other files there, or offer less.");
+    }
     if outlook.lacks_inviter {
         list.add(ProblemKind::Inviter, "no machine of the club can invite")
             .advise("Use the founder's paper with the club's key, on a machine that gives space.")
@@ -60,6 +77,52 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
         list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.5: {names}"))
             .advise("Ask their owners to upgrade. Until then, a machine that joins may lower everybody's room.");
     }
+}
+
+pub(super) fn absences(facts: &Status, list: &mut ProblemList<'_>) {
+    let quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
+    // The survivor of two gets the same question with the missing quorum.
+    if quorum.is_some_and(|quorum| quorum.up == 1 && quorum.away.len() == 1) {
+        return;
+    }
+    // Nodes without a majority do not count an absence.
+    let blocked_since_ms = quorum.and(facts.local.first_seen_ms.get(&ProblemKind::Quorum));
+    let blocked_ms = blocked_since_ms.map_or(0, |ms| facts.now_ms.saturating_sub(*ms));
+    let least_ms = if quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
+    for machine in facts.outlook.absent.iter().filter(|machine| machine.away_ms.max(blocked_ms) >= least_ms) {
+        let time = human::span(Duration::from_millis(machine.away_ms));
+        let text = match machine.away_ms >= least_ms {
+            true => format!("the machine {} has been off for {time}", machine.label),
+            false => format!("the machine {} is off, and too few are on for backups", machine.label),
+        };
+        list.add(ProblemKind::Absent, text)
+            .about(&machine.label)
+            .advise("Ask its owner whether it is gone for good. If it will come back, do nothing.")
+            .offer(Remedy::RetireMachine { node: machine.node });
+    }
+}
+
+pub(super) fn room_loss(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some((loss, reports)) = facts.room_loss.as_ref().zip(facts.reports.as_ref()) else { return };
+    if facts.outlook.gives_nothing {
+        return;
+    }
+    let why = match &loss.cause {
+        RoomLossCause::Scheme(before) => {
+            let scheme = reports.club_scheme();
+            let machines = human::count(scheme.m() as u64, "machine");
+            format!("The club's scheme has changed from {before} to {scheme}, which survives the loss of {machines}.")
+        }
+        RoomLossCause::Disks => "A machine has gone, or gives less space.".into(),
+        RoomLossCause::Service => {
+            "Your machine has been off more than the others, is full, or has failed checks.".into()
+        }
+    };
+    let text = format!("your share holds {} of files instead of {}", human::size(loss.now), human::size(loss.before));
+    list.add(ProblemKind::LessRoom, text)
+        .since(loss.since_ms)
+        .event(loss.since_ms)
+        .advise(format!("{why} All that is stored stays."));
 }
 
 pub(super) fn members(facts: &Status, list: &mut ProblemList<'_>) {
