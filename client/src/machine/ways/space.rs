@@ -42,10 +42,22 @@ fn need(folders: &[PathBuf], skipped: &[PathBuf]) -> (u64, bool) {
     source.map_or((0, folders.is_empty()), |source| source.size_within(MEASURING))
 }
 
+/// The round sizes from a gigabyte up to `most`.
+fn round_sizes(most: u64) -> impl Iterator<Item = u64> {
+    (9..16).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power))).take_while(move |given| *given <= most)
+}
+
+/// The `usual` offer, or else the least one with which the club survives a second loss. A quarter of the `free` space
+/// stays the member's own.
+fn preselected(of: impl Fn(u64) -> Prospect, usual: u64, free: u64) -> u64 {
+    let most = quarters(3, free);
+    let larger = round_sizes(most).chain([most]).filter(|given| *given > usual);
+    [usual].into_iter().chain(larger).find(|given| of(*given).losses >= 2).unwrap_or(usual)
+}
+
 /// What some offers up to `most` bytes would bring. Among them are the `default`, and the least that fits the `need`.
 fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u64) -> Vec<Prospect> {
-    let round = (0..16).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power)));
-    let enough = round.filter(|given| (GB..=most).contains(given)).find(|given| of(*given).files >= need);
+    let enough = round_sizes(most).find(|given| of(*given).files >= need);
     let offers = BTreeSet::from_iter([0, default, quarters(2, most), quarters(3, most)].into_iter().chain(enough));
     let mut all = Vec::from_iter(offers.into_iter().map(of));
     // A larger offer is of interest only if it brings more.
@@ -53,7 +65,8 @@ fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u6
     all
 }
 
-/// The default is the present amount, or a quarter of what is free.
+/// The default is the present amount, or a quarter of what is free. A newcomer is offered more if that buys the club
+/// its second loss.
 pub(super) fn choose<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -61,7 +74,7 @@ pub(super) fn choose<G: Guide>(
     Answers { club, name, found }: &Answers,
 ) -> Result<ByteSize, G::Error> {
     let (free, present) = (join.free(disks)?, join.present_space());
-    let (default, most) = (present.unwrap_or(quarters(1, free)), free.saturating_add(present.unwrap_or(0)));
+    let (mut default, most) = (present.unwrap_or(quarters(1, free)), free.saturating_add(present.unwrap_or(0)));
     if !asker.asks {
         return Ok(ByteSize(default));
     }
@@ -71,7 +84,9 @@ pub(super) fn choose<G: Guide>(
     let club = club.as_ref().filter(|_| join.about().is_none());
     let prospects = match club {
         Some(Club { table, zone, quota }) => {
-            prospects(|given| Prospect::of(table, name.as_ref().unwrap_or(zone), *quota, given), (default, most), need)
+            let of = |given| Prospect::of(table, name.as_ref().unwrap_or(zone), *quota, given);
+            default = preselected(of, default, free);
+            prospects(of, (default, most), need)
         }
         None if join.founds() => prospects(Prospect::of_founder, (default, most), need).split_off(1),
         None => Vec::new(),
@@ -146,4 +161,22 @@ pub(super) fn show_change<G: Guide>(asker: &Asker<'_, G>, join: &Join<'_>, space
         return Err(MachineError::Refused("this machine gives as much as before".into()).into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_that_buys_the_second_loss_is_preselected_where_the_disk_has_it() {
+        let with_two_losses_from = |least: u64| {
+            let of = |given| {
+                let mut prospect = Prospect::of_founder(given);
+                prospect.losses = if given >= least * GB { 2 } else { 1 };
+                prospect
+            };
+            preselected(of, 250 * GB, 1000 * GB) / GB
+        };
+        assert_eq!([100, 300, 600, 800].map(with_two_losses_from), [250, 500, 750, 250]);
+    }
 }
