@@ -34,7 +34,7 @@ case_who_gives_little_stores_only_what_fits_and_the_others_go_on() {
     seq 100000 | sed 's/.*/a line that comes again and again, and again and again/' >text
     for n in $(seq 20); do cat text; done >hog/f/text
     as hog backup hog/f
-    noise bob/f/film 50M
+    noise bob/f/film 40M
     as bob backup bob/f
     as bob status >said || true
     grep -E '^bob \(you\) +200 MB' said
