@@ -427,9 +427,18 @@ async fn download(
 /// Whether a node delivers all of a shard, with the right bytes. That costs less than to rebuild the shard.
 pub(super) async fn is_whole_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
     let Ok(Ok(header)) = core.blocking(move |core| core.store.header(&stripe)).await else { return false };
-    let Some(bytes) = download(core, view, &Slow::default(), &header, (node, index), false).await else { return false };
+    let Some(bytes) = download(core, view, &Slow::default(), &header, (node, index), false).await else {
+        core.scores.evaded(node, Instant::now());
+        return false;
+    };
     let is_sound = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
-    core.executor.run(is_sound).await.unwrap_or(false)
+    let Ok(is_sound) = core.executor.run(is_sound).await else { return false };
+    if !is_sound {
+        // A holder that has not noticed the damage would keep its copy in place of the rebuilt shard.
+        core.scores.audited(node, false);
+        ask_to_check(core, view, stripe, node, index).await;
+    }
+    is_sound
 }
 
 /// The node and index of each sibling that does not match its hash in the header.

@@ -342,7 +342,8 @@ async fn all_damaged(network: sim::Network, seed: u64) {
 fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, mut writer) = ready(network, seed(), 5, 5, quick()).await;
-        writer.put(Scheme::new(2, 2).unwrap(), 4 << 20).await.unwrap();
+        let scheme = Scheme::new(2, 2).unwrap();
+        writer.put(scheme, 4 << 20).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
         let stripe = *writer.put.keys().next().unwrap();
         let holders = (0..5).filter_map(|number| Some((number, cluster.store(number).held(&stripe).first()?.index)));
@@ -354,8 +355,9 @@ fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
         }
         let rebuilt = |cluster: &SimCluster| count(cluster, |status| status.repaired_shards);
         cluster.until("a shard is rebuilt", seconds(600), |cluster| rebuilt(cluster) > 0).await.unwrap();
-        all_whole(&cluster, &writer, seconds(600)).await;
-        assert_eq!(rebuilt(&cluster), 1, "the sound shard was rebuilt too");
+        tokio::time::sleep(seconds(600)).await;
+        assert!(whole(&cluster, &stripe, scheme));
+        assert_eq!(rebuilt(&cluster), 1, "only the damaged shard needs a rebuild, and only one");
     });
 }
 
