@@ -1,8 +1,8 @@
 //! Votes on absent nodes: after `lost_after` their witnesses declare them lost, and the ring drops them.
 //!
 //! Repair never waits for this. It only changes where shards belong, so it can be cautious. At most a tenth of the ring
-//! is declared lost per day. An absence counts by date, since many witnesses are off for most of the day. A witness that
-//! was off, or has reached no majority, first waits a while for news of a return.
+//! is declared lost per day. An absence counts by date, since many witnesses are off for most of the day. A witness
+//! that was off, or has reached no majority, first waits a while for news of a return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use potluck_tests::sim::{self, NetConfig};
 use crate::{seconds, seed};
 
 #[test]
-fn a_sleep_is_no_running_time_and_loses_no_peer() {
+fn a_sleep_is_no_running_time_and_loses_no_peer_before_news_could_come() {
     sim::run(seed(), NetConfig::homes(), seconds(7200), async |network| {
         let (settings, sleep) = (Settings { lost_after: Some(Span(seconds(600))), ..quick() }, seconds(3600));
         let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
@@ -18,10 +18,11 @@ fn a_sleep_is_no_running_time_and_loses_no_peer() {
         tokio::time::sleep(seconds(130)).await;
         cluster.running().for_each(|node| node.core().sleep_through(sleep));
         tokio::time::advance(sleep).await;
-        tokio::time::sleep(seconds(130)).await;
+        tokio::time::sleep(seconds(20)).await;
         let ring = |cluster: &SimCluster| cluster.running().map(|node| node.core().membership.view().ring.len()).min();
-        assert!(cluster.running().all(|node| (260_000..600_000).contains(&node.core().running_ms())));
+        assert!(cluster.running().all(|node| (150_000..600_000).contains(&node.core().running_ms())));
         assert_eq!(ring(&cluster), Some(4));
-        cluster.until("the vote", seconds(600), |cluster| ring(cluster) == Some(3)).await.unwrap();
+        // The absence counts by date. In running time, over seven minutes would be left.
+        cluster.until("the vote", seconds(180), |cluster| ring(cluster) == Some(3)).await.unwrap();
     });
 }
