@@ -26,8 +26,12 @@ pub const CREDIT: f64 = SHARED;
 /// The books of so many nodes are enough.
 pub const BOOKS_READ: usize = 64;
 
-/// A share is this part of a member's usable space. Only the rest is lent, so no loan takes from a share.
+/// A share is this part of a member's usable space.
 pub(crate) const SHARED: f64 = 0.8;
+
+/// Shares and loans together come to at most this part of the room, so that no loan takes from a share. The rest goes
+/// to padding, and to the ring's uneven placing.
+const HANDED_OUT: f64 = 0.9;
 
 /// Nothing is lent once this part of the room is taken.
 const LENT_UNTIL: f64 = 0.5;
@@ -127,7 +131,7 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
     let room = disks.room() as f64;
     // A founder may fill half of its own machine. The other half is for the first friend.
     let lendable = if disks.awaits_friends() { room } else { disks.part * room };
-    let unlent = lendable - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
+    let unlent = lendable.min(HANDED_OUT * room) - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
     let to_half = LENT_UNTIL * lendable - sum(&|it| it.charged);
     let contributions = disks.contributions();
     let account = |(draft, claim): (&Draft, &Claim)| {

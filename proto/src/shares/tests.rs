@@ -126,6 +126,14 @@ fn what_the_founder_has_stored_alone_takes_no_share_from_the_first_friend() {
 }
 
 #[test]
+fn loans_leave_a_tenth_of_the_room_for_what_placing_wastes() {
+    let club = Club::new(&[100 * GB; 4]);
+    let others: u64 = (1..4).map(|member| club.share(member)).sum();
+    let handed_out = club.account(0).allowed_bytes.unwrap() + others;
+    assert_eq!((1000 * handed_out).div_ceil(club.disks.room()), 900);
+}
+
+#[test]
 fn nobody_is_believed_about_itself_and_one_voice_takes_no_share_away() {
     let mut club = Club::new(&[100 * GB; 3]);
     for (by, member, bytes) in [(0, 0, u64::MAX), (1, 0, 10 * GB), (0, 1, 0), (2, 1, 70 * GB)] {
