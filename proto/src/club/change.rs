@@ -156,7 +156,7 @@ impl Club {
         all
     }
 
-    /// Makes the changes, and the moves that follow once all machines are heard and vetted. Returns the bytes that move.
+    /// Makes the changes, and the moves that follow once all machines are heard and vetted. Returns the moved bytes.
     pub(super) fn apply(&mut self, changes: &[Change]) -> f64 {
         self.machines.values_mut().for_each(|machine| machine.is_new = false);
         let moved = changes.iter().map(|change| self.alter(change)).sum();

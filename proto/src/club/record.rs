@@ -6,6 +6,7 @@
 use super::Club;
 use crate::id::NodeId;
 use crate::member::{MemberTable, SignedRecord};
+use crate::planner::losses_survived;
 use crate::stripe::Scheme;
 use crate::whereabouts::{Reserve, RingDecision, SchemeVote};
 
@@ -37,6 +38,20 @@ pub(super) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
     let minor = |record: &SignedRecord| record.software.strip_prefix("potluck 0.")?.split('.').next()?.parse().ok();
     table.members().filter(move |record| minor(record).is_some_and(|minor: u32| minor < 5)).map(SignedRecord::node)
+}
+
+impl SchemeVote {
+    /// What this vote means on a `ring` with so many `vetted` machines. A scheme returns with its ring, unless it is
+    /// weaker on those. A thief could make a machine up that looks like a lost one.
+    pub(super) fn on_ring(self, ring: u64, vetted: usize) -> Self {
+        if self.present.ring == ring {
+            return self;
+        }
+        let losses = |held: &RingDecision| losses_survived(held.decision.scheme, vetted);
+        let returning = self.former.filter(|former| former.ring == ring && losses(former) >= losses(&self.present));
+        let decision = returning.unwrap_or(self.present).decision;
+        Self { present: RingDecision { decision, ring }, former: Some(self.present), choice: self.choice }
+    }
 }
 
 impl Club {

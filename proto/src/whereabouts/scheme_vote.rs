@@ -1,7 +1,6 @@
 //! A node's vote on the club's scheme, as its whereabouts carry it. The module `club` counts the votes.
 
 use crate::encoding::{Decoder, Encoder};
-use crate::planner::losses_survived;
 use crate::stripe::Scheme;
 
 /// The room that a club keeps free for the copies that later machines will bring.
@@ -61,18 +60,6 @@ impl Decision {
 }
 
 impl SchemeVote {
-    /// What this vote means on a `ring` with so many `vetted` machines. A scheme returns with its ring, unless it is
-    /// weaker on those. A thief could make a machine up that looks like a lost one.
-    pub(crate) fn on_ring(self, ring: u64, vetted: usize) -> Self {
-        if self.present.ring == ring {
-            return self;
-        }
-        let losses = |held: &RingDecision| losses_survived(held.decision.scheme, vetted);
-        let returning = self.former.filter(|former| former.ring == ring && losses(former) >= losses(&self.present));
-        let decision = returning.unwrap_or(self.present).decision;
-        Self { present: RingDecision { decision, ring }, former: Some(self.present), choice: self.choice }
-    }
-
     pub(super) fn encode(self, encoder: &mut Encoder) {
         self.present.decision.encode(encoder);
         // Version 0.5 reads these as the room that was promised, and the bytes that were given for it. With the
