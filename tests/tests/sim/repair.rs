@@ -1,6 +1,7 @@
 //! Shards on the simulated network: put, lose nodes, repair, read; damage, partitions, return, leaving.
 
 mod alerts;
+mod retrial;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -335,30 +336,6 @@ async fn all_damaged(network: sim::Network, seed: u64) {
     // On its way the sum may be right by chance, so it is taken when the nodes trust each other again.
     tokio::time::sleep(seconds(600)).await;
     assert_eq!(counted(&cluster), 20, "seed {seed}");
-}
-
-/// The holder has not noticed the one wrong byte, and would prove nearly any kibibyte.
-#[test]
-fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
-    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let (cluster, mut writer) = ready(network, seed(), 5, 5, quick()).await;
-        let scheme = Scheme::new(2, 2).unwrap();
-        writer.put(scheme, 4 << 20).await.unwrap();
-        tokio::time::sleep(seconds(60)).await;
-        let stripe = *writer.put.keys().next().unwrap();
-        let holders = (0..5).filter_map(|number| Some((number, cluster.store(number).held(&stripe).first()?.index)));
-        let [sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
-        assert!(cluster.damage(damaged.0, ShardKey { stripe, index: damaged.1 }));
-        for (number, index) in [sound, damaged] {
-            let others = (0..5).filter(|other| *other != number).filter_map(|other| cluster.node(other));
-            others.for_each(|node| node.core().failed_audits.add(stripe, cluster.id(number), index));
-        }
-        let rebuilt = |cluster: &SimCluster| count(cluster, |status| status.repaired_shards);
-        cluster.until("a shard is rebuilt", seconds(600), |cluster| rebuilt(cluster) > 0).await.unwrap();
-        tokio::time::sleep(seconds(600)).await;
-        assert!(whole(&cluster, &stripe, scheme));
-        assert_eq!(rebuilt(&cluster), 1, "only the damaged shard needs a rebuild, and only one");
-    });
 }
 
 /// No repair asks the first holder to prove its shard again, since a stand-in's copy keeps the stripe whole.
