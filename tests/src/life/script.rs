@@ -289,7 +289,8 @@ impl Script {
     pub fn greedy(seed: u64) -> Self {
         let mut draw = Draw::new(seed);
         for _ in 1..4 {
-            let capacity = draw.rng.random_range(20_000_000..30_000_000);
+            // Near equals get 2+2. With 1+2, each stripe would need the founder's disk, which may sleep.
+            let capacity = draw.rng.random_range(24_000_000..26_000_000);
             draw.idle(2.0, Event::Join(Newcomer { capacity, shares_zone: false, router: None }));
         }
         for event in [Event::Enrol; 4].into_iter().chain([Event::Calm, Event::Glutton]) {

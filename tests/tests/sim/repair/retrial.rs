@@ -19,11 +19,10 @@ fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
         tokio::time::sleep(seconds(60)).await;
         let stripe = *writer.put.keys().next().unwrap();
         let holders = (0..5).filter_map(|number| Some((number, cluster.store(number).held(&stripe).first()?.index)));
-        let [sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
+        let [(doubter, _), sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
         assert!(cluster.damage(damaged.0, ShardKey { stripe, index: damaged.1 }));
         for (number, index) in [sound, damaged] {
-            let others = (0..5).filter(|other| *other != number).filter_map(|other| cluster.node(other));
-            others.for_each(|node| node.core().failed_audits.add(stripe, cluster.id(number), index));
+            cluster.node(doubter).unwrap().core().failed_audits.add(stripe, cluster.id(number), index);
         }
         let rebuilt = |cluster: &SimCluster| count(cluster, |status| status.repaired_shards);
         cluster.until("a shard is rebuilt", seconds(600), |cluster| rebuilt(cluster) > 0).await.unwrap();
