@@ -16,6 +16,7 @@ mod members;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use potluck_proto::stripe::Scheme;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -55,6 +56,8 @@ struct ClubLife {
     friends: Vec<Friend>,
     /// All disks are equal, the founder adds hardly anything, and no machine dies while the club grows.
     is_plain: bool,
+    /// What a person has last chosen.
+    chosen: Option<Scheme>,
     seed: LifeSeed,
     step: usize,
     rng: StdRng,
@@ -80,6 +83,7 @@ impl ClubLife {
             desk,
             friends: Vec::new(),
             is_plain: seed.seed.is_multiple_of(10),
+            chosen: None,
             seed: seed.clone(),
             step: 0,
             rng: seed.rng(0),

@@ -119,6 +119,7 @@ impl ClubLife {
         self.tell(format!("{name} is away for {days} days"));
         let scheme = self.scheme().await?;
         let rooms_before = self.rooms().await?;
+        self.chosen = None;
         self.desk.cluster.stop(machine).await;
         self.pass_days(1).await;
         self.settle().await;
@@ -150,7 +151,7 @@ impl ClubLife {
         self.settle().await;
         self.pass_days(1).await;
         let afterwards = self.scheme().await?;
-        if afterwards.m() < scheme.m() {
+        if afterwards.m() < self.chosen.unwrap_or(scheme).m() {
             self.fault("a scheme does not return with its machine", format!("{scheme} has become {afterwards}"));
         }
         self.night().await.map(drop)

@@ -53,6 +53,7 @@ impl ClubLife {
 
     pub(super) async fn choose(&mut self, scheme: Scheme) -> anyhow::Result<()> {
         let forecast = self.foresee(&[Change::Choose(scheme)]).await?;
+        self.chosen = Some(scheme);
         self.govern(admin::Kind::Scheme(admin::Scheme { k: scheme.k() as u32, m: scheme.m() as u32 })).await?;
         self.settle().await;
         self.check_forecast(forecast).await.map(drop)
