@@ -138,14 +138,13 @@ pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
 /// A separate holder for as many indices as possible, preferring nodes early in the walk. The leader is among them.
 #[must_use]
 pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
-    let mut most = spread(facts.scheme.n(), &live_up(facts));
+    let live = live_up(facts);
+    let mut most = spread(facts.scheme.n(), &live);
     let (mut found, mut holders) = (BTreeSet::new(), Vec::new());
-    let elsewhere = facts.live.keys().filter(|node| !facts.walk.contains(node));
-    for node in facts.walk.iter().chain(elsewhere).filter(|node| facts.up.contains(node)) {
-        let next = facts.live.get(node).into_iter().flatten().find(|index| !found.contains(*index));
-        if let Some(index) = next {
+    for node in in_turn(facts.walk, live.keys().copied()) {
+        if let Some(index) = live[&node].iter().find(|index| !found.contains(*index)) {
             found.insert(*index);
-            holders.push((*node, *index));
+            holders.push((node, *index));
         }
     }
     if holders.len() >= most.len() {
@@ -172,16 +171,10 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let live_up = live_up(facts);
     let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
     let up_on_ring: Vec<NodeId> = facts.walk.iter().copied().filter(|node| facts.up.contains(node)).collect();
-    let mut leaders: Vec<NodeId> = up_on_ring.iter().copied().filter(|node| live_up.contains_key(node)).collect();
-    if leaders.len() < live_up.len() {
-        leaders.extend(live_up.keys().copied().filter(|node| !facts.walk.contains(node)));
-    }
+    let mut leaders = in_turn(facts.walk, live_up.keys().copied());
     if leaders.is_empty() {
-        // With no live holder, the nodes that have shards in their trash lead.
-        let in_trash = |node: &NodeId| facts.trash.get(node).is_some_and(|held| !held.is_empty());
-        leaders.extend(up_on_ring.iter().copied().filter(in_trash));
-        let elsewhere = |node: &NodeId| facts.up.contains(node) && in_trash(node) && !facts.walk.contains(node);
-        leaders.extend(facts.trash.keys().copied().filter(elsewhere));
+        let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
+        leaders = in_turn(facts.walk, in_trash.map(|(node, _)| *node));
     }
 
     // Two indices on one node are lost together, so each node counts for only one.
@@ -306,6 +299,19 @@ fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: 
         targets.extend(free.iter().copied().filter(|node| *node != first));
         steps.push(Step::Rebuild { index, targets });
     }
+}
+
+/// Orders a stripe's holders: along its `walk`, and then those off the ring. The first that is up is its *first
+/// holder*, which counts the stripe and leads its repair. A look, the inventory and the memory must all agree on it.
+pub(super) fn turn(walk: &[NodeId], node: &NodeId) -> usize {
+    let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
+    walk.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
+}
+
+fn in_turn(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+    let mut holders = Vec::from_iter(holders);
+    holders.sort_by_cached_key(|node| turn(walk, node));
+    holders
 }
 
 pub(super) fn walk_position(walk: &[NodeId], node: &NodeId) -> usize {

@@ -230,7 +230,7 @@ impl Ledger {
 
     fn learn(&mut self, look: &Look<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
         let (at, locations, n) = (look.at, &mut self.locations, facts.scheme.n());
-        let position = |node: &NodeId| facts.walk.iter().position(|other| other == node).unwrap_or(usize::MAX);
+        let position = |node: &NodeId| crate::policy::plan::turn(facts.walk, node);
         locations.learn(stripe, (facts.scheme, len), &holders(facts), &look.answered, position);
         // A silent holder is asked again. Otherwise the next pass would count its shard from memory. While some shard's
         // holder is unknown, any silent node may be that.

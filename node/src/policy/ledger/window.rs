@@ -19,7 +19,7 @@ use crate::policy::census::Census;
 use crate::policy::grace;
 use crate::policy::locations::Recalled;
 use crate::policy::moves;
-use crate::policy::plan::{Condition, walk_position};
+use crate::policy::plan::{Condition, turn, walk_position};
 use crate::policy::reason::Lack;
 use crate::policy::situation::Situation;
 use crate::store::Held;
@@ -122,6 +122,8 @@ pub(super) struct Window {
 struct Triage {
     walk: SmallVec<[NodeId; 16]>,
     recalled: Recalled,
+    /// Its first holder, if one is up.
+    first: Option<NodeId>,
     tally: Tally,
     work: Option<Work>,
     /// No shard has two holders, and no holder two shards.
@@ -185,7 +187,7 @@ impl Ledger {
     /// Counts a stripe by the inventory. One that needs work applies for a place in the window.
     pub(crate) fn triage(&mut self, at: &Situation<'_>, known: Inventoried, is_full: bool) {
         let (stripe, found) = (known.stripe, self.weigh_known(at, known, is_full));
-        let is_first = found.recalled.first.is_none_or(|first| first == at.view.me);
+        let is_first = found.first.is_none_or(|first| first == at.view.me);
         let (is_remembered, is_short) = (self.locations.scheme(&stripe).is_some(), self.is_short(&stripe));
         let Some(work) = found.work else {
             // An audit may have shown that a holder's claim is false.
@@ -251,7 +253,7 @@ impl Ledger {
         let homes = &walk[..scheme.n().min(walk.len())];
         let unasked = homes.iter().filter(|home| !has_lost && !at.view.is_up(home) && !holders.contains(home)).count();
         let may_sleep = unasked.saturating_sub(holders.iter().filter(|node| !homes.contains(node)).count());
-        self.locations.remember(stripe, (scheme, len), (recalled, may_sleep), |node| walk_position(&walk, node));
+        self.locations.remember(stripe, (scheme, len), (recalled, may_sleep), &walk);
         // A look must ask them, and wait if they are silent.
         self.locations
             .doubt(stripe, self.window.unheard.keys().copied().filter(|it| walk.contains(it) || holders.contains(it)));
@@ -277,7 +279,7 @@ impl Ledger {
             at.view.ring.walk_stripe(&known.stripe, scheme).iter().take(4 * scheme.n()).collect();
         known.shards.retain(|(node, _)| *node == at.view.me || self.window.unheard.get(node) != Some(&true));
         let is_regular = known.sort_along(&walk);
-        let mut recalled = self.locations.recall(&known.shards);
+        let recalled = self.locations.recall(&known.shards);
         let (there, asleep) = (recalled.there, |nap| recalled.asleep(nap, at.now).count());
         let patience = grace::patience(scheme, lazy_after, |nap| there + asleep(nap));
         let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
@@ -288,14 +290,11 @@ impl Ledger {
             .then(|| if self.up.iter().any(is_free) { Reason::Full } else { Reason::TooFewNodes });
         let is_enough = stuck.is_some() && at.view.does_without_third_copy(scheme, there);
         let condition = if is_enough { Condition::Whole } else { condition };
-        if !is_regular || !known.unproved.is_empty() {
-            // A holder of several shards was weighed last, and leads all the same. One that has failed an audit does
-            // not know of that, and counts the stripe. That is left to it only while the stripe is whole without it.
-            let unproved = known.unproved.iter().filter(|_| condition == Condition::Whole);
-            let holders = known.shards.iter().map(|(node, _)| node).chain(unproved).copied();
-            let there = holders.filter(|node| self.locations.is_there(node));
-            recalled.first = there.min_by_key(|node| (walk_position(&walk, node), *node));
-        }
+        // A holder that has failed an audit does not know of that, and counts the stripe. That is left to it only
+        // while the stripe is whole without it.
+        let unproved = known.unproved.iter().filter(|_| condition == Condition::Whole);
+        let holders = known.shards.iter().map(|(node, _)| node).chain(unproved).copied();
+        let first = holders.filter(|node| self.locations.is_there(node)).min_by_key(|node| turn(&walk, node));
         let work = match () {
             () if at.leaving && is_here => Some(Work::Move),
             () if lacking > 0 && stuck.is_none() => Some(Work::Repair),
@@ -310,7 +309,7 @@ impl Ledger {
             stuck,
             until: recalled.asleep(patience, at.now).min().and_then(|since| since.checked_add(patience)),
         };
-        Triage { walk, recalled, tally, work, is_regular }
+        Triage { walk, recalled, first, tally, work, is_regular }
     }
 
     /// Whether a look would send a local shard home, or drop it.

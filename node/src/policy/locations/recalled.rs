@@ -9,12 +9,12 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::{GONE, Holder, Locations, Place, Standing, Stripe, UNKNOWN};
+use crate::policy::plan::turn;
 
 /// How a stripe's holders stand, with one holder for each shard.
 pub(crate) struct Recalled {
     places: SmallVec<[Place; 16]>,
-    /// The first holder along the walk that is up, and how many are up.
-    pub first: Option<NodeId>,
+    /// How many are up.
     pub there: usize,
     /// Since when each of the absent ones is away.
     away: SmallVec<[Instant; 4]>,
@@ -44,7 +44,7 @@ impl Locations {
 
     /// Weighs a stripe's `shards`, which are in the order of its walk.
     pub(crate) fn recall(&self, shards: &[(NodeId, usize)]) -> Recalled {
-        let mut recalled = Recalled { places: SmallVec::new(), first: None, there: 0, away: SmallVec::new() };
+        let mut recalled = Recalled { places: SmallVec::new(), there: 0, away: SmallVec::new() };
         let (mut taken, mut absent) = (0_u128, SmallVec::<[(Place, Instant); 4]>::new());
         let mut take = |places: &mut SmallVec<[Place; 16]>, place: Place| {
             let is_free = taken >> place.index & 1 == 0 && places.iter().all(|other| other.holder != place.holder);
@@ -58,10 +58,7 @@ impl Locations {
             let Some(number) = self.numbers.get(node) else { continue };
             let place = Place { holder: *number, index: *index as u8, is_stale: false };
             match self.holders[usize::from(*number)].standing {
-                Standing::There if take(&mut recalled.places, place) => {
-                    recalled.first.get_or_insert(*node);
-                    recalled.there += 1;
-                }
+                Standing::There if take(&mut recalled.places, place) => recalled.there += 1,
                 Standing::Away(since) => absent.push((place, since)),
                 Standing::There | Standing::Lost | Standing::Unheard => {}
             }
@@ -81,9 +78,9 @@ impl Locations {
         stripe: StripeId,
         (scheme, len): (Scheme, u32),
         (Recalled { mut places, .. }, may_sleep): (Recalled, usize),
-        position: impl Fn(&NodeId) -> usize,
+        walk: &[NodeId],
     ) {
-        places.sort_by_key(|place| self.holder_at(place).map(|holder| position(&holder.node)));
+        places.sort_by_key(|place| self.holder_at(place).map(|holder| turn(walk, &holder.node)));
         let missing = (0..scheme.n() as u8).filter(|index| places.iter().all(|place| place.index != *index));
         let holders = std::iter::repeat_n(UNKNOWN, may_sleep).chain(std::iter::repeat(GONE));
         let missing: Vec<_> =
