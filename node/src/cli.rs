@@ -20,7 +20,6 @@ mod reports;
 mod shares;
 mod store;
 mod trust;
-mod unplugged;
 mod vaults;
 mod watch;
 mod which;
@@ -414,24 +413,24 @@ async fn run_node(mut config: Config) -> anyhow::Result<u8> {
     let store = config.data.join(STORE_FOLDER);
     let node = Node::start(config, parts).await;
     owner::hand_over(&store);
-    let ended = run_until_stopped(node?, &store, text).await;
+    let ended = run_until_stopped(node?, text).await;
     owner::hand_over(&store);
     ended
 }
 
 /// Waits for a signal or a failure, then stops the node. `text` says that the log is in text format.
-async fn run_until_stopped(node: Node, store: &Path, text: bool) -> anyhow::Result<u8> {
+async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     let mut terminate = potluck_proto::os::Termination::listen()?;
     let ended = tokio::select! {
         () = terminate.asked() => Ok(DONE),
         interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("cannot listen for signals"),
-        error = unplugged::wait(store) => Err(error),
         ended = node.failed() => match ended {
             Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
             Ended::Elsewhere => Ok(RUNS_ELSEWHERE),
             Ended::Folder => Err(anyhow::anyhow!(
-                "the data folder is gone, so this node has stopped. If its disk was removed, restart it when the disk is back; \
-                 the other nodes rebuild any lost data"
+                "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \
+                 itself; any other node must be started",
+                node.core().missing_folder.get().unwrap_or(&node.core().identity.folder).display()
             )),
         },
     };

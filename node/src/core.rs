@@ -147,6 +147,8 @@ pub struct Core {
     record: OwnRecord,
     /// Why this process must exit.
     pub(crate) ended: watch::Sender<Option<Ended>>,
+    /// The folder whose loss has ended it.
+    pub(crate) missing_folder: std::sync::OnceLock<std::path::PathBuf>,
     started: stopwatch::Stopwatch,
     /// Uptime in milliseconds when a client was last served; 0 if none was.
     client_ms: AtomicU64,
@@ -223,6 +225,7 @@ impl Core {
             overview: Latest::default(),
             surveyed: Mutex::default(),
             ended: watch::Sender::new(None),
+            missing_folder: std::sync::OnceLock::new(),
             started: stopwatch::Stopwatch::start(),
             client_ms: AtomicU64::new(0),
             ran_before_ms,
@@ -388,6 +391,6 @@ pub enum Ended {
     Network,
     /// An older process is running with the same key.
     Elsewhere,
-    /// Its data folder was deleted, or the disk was removed.
+    /// Its data folder was deleted, or one of its disks was removed.
     Folder,
 }

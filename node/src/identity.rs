@@ -19,7 +19,7 @@ const NODE_KEY: &str = "node.key";
 
 /// An empty file that takes the place of the cluster's key once that is on paper alone.
 const KEY_LOCKED: &str = "cluster.locked";
-const MEMBER_CERT: &str = "member.cert";
+pub(crate) const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
 
 /// The file with a recent copy of the member table. It locates peers if the log is lost.

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::core::{Opened, is_lost};
 use crate::counting;
-use crate::identity::{self, FolderLock, Identity, IdentityError};
+use crate::identity::{FolderLock, Identity, IdentityError};
 use crate::membership::gate::MemberGate;
 use crate::membership::swim::Swim;
 use crate::membership::{Membership, View, dismissals, exchange, handle, import, replacements};
@@ -312,12 +312,6 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         let shared = core.clone();
         let written = core.executor.run(move || {
-            if matches!(identity::exists(&shared.identity.folder), Ok(None)) {
-                // Open files stay readable, so peers would count these shards as safe until the process exits.
-                tracing::error!(folder = %shared.identity.folder.display(), "the data folder is gone: this node ends");
-                shared.end(Ended::Folder);
-                return Ok(());
-            }
             shared.refresh_record()?;
             if saves { shared.write_running_time().and_then(|()| shared.keep_books()) } else { Ok(()) }
         });

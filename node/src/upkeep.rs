@@ -12,6 +12,7 @@ pub(crate) mod shares;
 pub(crate) mod silence;
 pub(crate) mod sweeping;
 pub mod trash;
+mod unplugged;
 pub(crate) mod vetting;
 pub(crate) mod voting;
 

@@ -1,4 +1,4 @@
-//! Notices what a running node loses without a failed read, and tells its peers.
+//! Notices what a running node loses without a failed read: a whole disk, which ends it, or some files.
 //!
 //! Peers remember which shards a node holds, and ask again only when it begins a new life. So a new lineage of the
 //! store is announced as a new life, which gossip carries to all.
@@ -10,17 +10,36 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::core::{Core, Renewal};
+use crate::core::{Core, Ended, Renewal};
 use crate::store::segments::vanished::Watch;
+use crate::upkeep::unplugged::OpenFolders;
 use crate::upkeep::{rest, rewrite};
 
 /// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
 const INTERVAL: Duration = Duration::from_secs(5);
 
+/// A disk is gone once so many looks in a row have missed it, because a network drive can fail once and then go on.
+const FAILED_LOOKS: u32 = 3;
+
+/// The time between those looks.
+const RETRY: Duration = Duration::from_secs(1);
+
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let (mut announced, mut reported, mut folder) = (core.store.lineage(), BTreeSet::new(), Watch::default());
-    while rest(&mut stop, INTERVAL).await {
+    let opened = Arc::new(OpenFolders::of(&core.identity.folder));
+    let mut failures = 0;
+    while rest(&mut stop, if failures > 0 { RETRY } else { INTERVAL }).await {
+        let opened = opened.clone();
+        if let Ok(Some(missing)) = core.blocking(move |_| opened.missing()).await {
+            failures += 1;
+            if failures < FAILED_LOOKS {
+                continue;
+            }
+            core.missing_folder.get_or_init(|| missing);
+            return core.end(Ended::Folder);
+        }
+        failures = 0;
         if let Err(error) = salvage(&core, &mut folder, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
