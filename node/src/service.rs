@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::DATA_LIMIT;
 use potluck_proto::transport::{Answer, Caller, Gate as _, Role, Service};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -101,11 +101,8 @@ async fn answer(
     let reply = match request {
         Kind::Redeem(call) => admission::redeem(core, caller, call).await?,
         Kind::Claim(call) => admission::claim(core, caller, call).await?,
-        Kind::Parcel(call) => {
-            let owner = device_of(caller, Rights::ALL)?;
-            let owner = owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?;
-            reply::Kind::Parcel(admission::parcel(core, owner.vault(), call).await?)
-        }
+        Kind::Parcel(call) => reply::Kind::Parcel(admission::parcel(core, vault_of_owner(caller)?, call).await?),
+        Kind::Succeed(_) => reply::Kind::Admin(admission::invite_successor(core, vault_of_owner(caller)?).await?),
         Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call).await?),
         Kind::Members(call) => {
             let node = match &caller.role {
@@ -242,6 +239,12 @@ fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wir
         Role::Device(_) => Err(wire::Error::new(Code::Forbidden, "this device does not have the right to do that")),
         Role::Stranger => Err(not_admitted()),
     }
+}
+
+/// The vault of a calling device with all rights.
+fn vault_of_owner(caller: &Caller) -> Result<VaultId, wire::Error> {
+    let owner = device_of(caller, Rights::ALL)?.map(DeviceCert::vault);
+    owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))
 }
 
 /// Only nodes and the vault's own devices may use a vault.

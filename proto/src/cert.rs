@@ -76,6 +76,7 @@ pub struct MemberCert {
     node: NodeId,
     zone: Arc<str>,
     capacity_limit: u64,
+    pub(crate) issued_ms: u64,
     mandate: Option<Arc<Mandate>>,
     bytes: Bytes,
 }
@@ -101,7 +102,7 @@ impl MemberCert {
             .u64(capacity_limit)
             .u64(issued_ms);
         let (mandate, bytes) = (issuer.mandate.cloned().map(Arc::new), issuer.seal(encoder, Context::MemberCert));
-        Self { cluster, node, zone, capacity_limit, mandate, bytes }
+        Self { cluster, node, zone, capacity_limit, issued_ms, mandate, bytes }
     }
 
     /// Reads a certificate and checks that its signatures lead to the cluster key that it names.
@@ -112,10 +113,10 @@ impl MemberCert {
         let node = decoder.id("node")?;
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         let capacity_limit = decoder.u64("capacity limit")?;
-        decoder.u64("issued")?;
+        let issued_ms = decoder.u64("issued")?;
         let (mandate, signer) = chain(decoder, cluster)?;
         check(bytes, Context::MemberCert, signer, "member certificate")?;
-        Ok(Self { cluster, node, zone, capacity_limit, mandate, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { cluster, node, zone, capacity_limit, issued_ms, mandate, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The mandate of the delegate that has signed it. The member table knows whether that still holds.
@@ -360,7 +361,7 @@ impl DeviceCert {
 pub struct Revocation {
     vault: VaultId,
     device: DeviceId,
-    is_retirement: bool,
+    pub(crate) issued_ms: u64,
     bytes: Bytes,
 }
 
@@ -377,7 +378,7 @@ impl Revocation {
     /// Whether [`Revocation::retire`] has made it.
     #[must_use]
     pub fn is_retirement(&self) -> bool {
-        self.is_retirement
+        self.issued_ms == Self::RETIRED
     }
 
     /// Revokes `device`.
@@ -386,8 +387,7 @@ impl Revocation {
         let vault_id = VaultId::from(vault.public());
         let mut encoder = Encoder::new();
         encoder.u16(CERT_VERSION).raw(vault_id.as_bytes()).raw(device.as_bytes()).u64(issued_ms);
-        let is_retirement = issued_ms == Self::RETIRED;
-        Self { vault: vault_id, device, is_retirement, bytes: seal(encoder, Context::Revocation, vault) }
+        Self { vault: vault_id, device, issued_ms, bytes: seal(encoder, Context::Revocation, vault) }
     }
 
     /// Reads a revocation and checks its signature by the vault key that it names.
@@ -396,10 +396,10 @@ impl Revocation {
         decoder.version("revocation", CERT_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
         let device = decoder.id("device")?;
-        let is_retirement = decoder.u64("issued")? == Self::RETIRED;
+        let issued_ms = decoder.u64("issued")?;
         decoder.finish()?;
         check(bytes, Context::Revocation, vault.into(), "revocation")?;
-        Ok(Self { vault, device, is_retirement, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { vault, device, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
     /// The vault.

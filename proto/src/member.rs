@@ -9,6 +9,7 @@ mod decrees;
 mod delegates;
 mod directions;
 mod labels;
+mod losses;
 mod pages;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -20,6 +21,8 @@ use bytes::Bytes;
 
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
 pub(crate) use self::decrees::SchemeChoice;
+#[doc(hidden)]
+pub use self::losses::{Fate, LossReport, NodeOfComputer};
 pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::charter::Charter;

@@ -50,13 +50,53 @@ case_the_words_retire_one_of_two_machines() {
     house kate
     eventually counts ann 1
     ends 0 at kate potluck recover --yes --sheet "$here/bob.txt"
+    says 'takes the place of "bob"'
     at kate potluck agent stop
     backs_up kate
     backs_up ann
     # Another witness does not bring the lost machine back.
     house cat
     joins cat
-    at ann potluck node status | grep -F ' 2 up of 2'
+    at ann potluck node status | grep -F ' 3 up of 3'
+}
+
+case_the_words_retire_one_of_five_machines_and_its_successor_waits_for_the_inviter() {
+    club
+    forwards bob
+    at bob potluck join --yes --no-backup --advertise "$(outside bob)"
+    house dan
+    joins dan --no-backup
+    house eve
+    joins eve --no-backup
+    cat_is_lost
+    switches_off ann
+    eventually counts bob 3
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --at "$(outside bob)"
+    says 'club is told that "cat" is lost'
+    says 'no space yet.*no machine that can invite is on'
+    eventually eval "at bob potluck node status | grep -F ' 3 up of 4'"
+    switches_on ann
+    eventually at kate potluck join --yes --no-backup --space 1GB --words "$here/cat.txt"
+    eventually eval "at ann potluck node status | grep -F ' 5 up of 5'"
+    at ann potluck node invite --list | grep -v cat
+}
+
+case_a_stolen_machine_that_runs_is_shown_to_the_founder_with_one_step() {
+    club
+    house cat
+    has cat letter 'Dear all'
+    joins cat
+    id=$(at cat potluck node status | awk '$1 == "node" { print substr($2, 1, 8) }')
+    house kate
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --stolen
+    says 'club is told that "cat" is stolen'
+    eventually tells ann "reported stolen.*potluck node evict $id"
+    ends 1 tells bob 'reported stolen'
+    eventually counts ann 4
+    at ann potluck node evict "$id" <home/ann/sheet.txt.cluster
+    eventually eval "at ann potluck node status | grep -F ' 3 up of 3'"
+    ends 1 tells ann 'reported stolen'
+    eventually eval "at kate potluck snapshots | grep kate-pc"
 }
 
 case_the_survivor_of_two_goes_on_without_the_clubs_key() {

@@ -107,7 +107,10 @@ case_a_copy_spares_the_download_and_the_club_adds_what_is_newer() {
     install -d -o 65534 disk
     house cat
     at cat sh -c 'head -c 8M /dev/urandom >film'
-    joins cat --no-backup
+    # A successor's node would download its part of the club's data.
+    at cat potluck join "$(at ann potluck invite cat)" --yes --lock --space 0 --no-backup --sheet sheet.txt
+    install -m 644 home/cat/sheet.txt cat.txt
+    rm home/cat/sheet.txt
     backs_up cat
     at cat potluck copy "$here/disk/c"
     at cat potluck copy "$here/disk/c" --forget

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::transport::{Endpoint, Executor};
+use potluck_proto::transport::{CallError, Endpoint, Executor};
 use potluck_proto::wire;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
@@ -126,6 +126,16 @@ impl Cluster {
         let calls =
             FuturesUnordered::from_iter(nodes.iter().map(|node| self.calls.ask(*node, request.clone(), deadline)));
         calls.take(nodes.len().div_ceil(2)).count().await;
+    }
+
+    /// Sends a request to one node.
+    pub(crate) async fn ask_one(
+        &self,
+        node: NodeId,
+        request: wire::request::Kind,
+        deadline: Duration,
+    ) -> Result<wire::reply::Kind, CallError> {
+        self.calls.ask(node, request, deadline).await.map(|(reply, _)| reply)
     }
 
     /// From now on, it asks for shards as the recipient of a gift, who may read those of other vaults.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use potluck_engine::health::Status;
+use potluck_proto::member::Fate;
 
 use crate::archive::PathKind;
 use crate::cli::context::Context;
@@ -74,14 +75,61 @@ fn tell_shut_out_later(screen: &Screen, name: &str, why: anyhow::Error) {
 
 fn tell_of_retired_machine(screen: &Screen, result: Result<String, crate::session::SessionError>) {
     screen.warn(match result {
-        Ok(label) => format!(
-            "{label} counts as lost, so backups go on with one machine and no spare copy. To give space again, ask your \
-             friend for an invitation"
-        ),
+        Ok(label) => format!("{label} counts as lost, so backups have no spare copy until another machine gives space"),
         Err(why) => format!(
             "nobody can back up until the lost machine is retired ({why}): ask your friend to run 'potluck node lost NAME'"
         ),
     });
+}
+
+/// What the founder runs for a machine of that fate.
+fn founders_step(fate: Fate) -> &'static str {
+    match fate {
+        Fate::Lost => "'potluck node lost NAME'",
+        Fate::Stolen => "'potluck node evict NAME'",
+    }
+}
+
+fn tell_of_report(screen: &Screen, label: &str, fate: Fate, failure: Option<crate::session::SessionError>) {
+    let remark = match (failure, fate) {
+        (Some(why), _) => {
+            let step = founders_step(fate);
+            return screen.warn(format!("the club is not told of {label} ({why}): ask the founder to run {step}"));
+        }
+        (None, Fate::Lost) => format!("The club is told that {label} is lost."),
+        (None, Fate::Stolen) => {
+            format!("The club is told that {label} is stolen. If it runs, the founder is urged to evict it.")
+        }
+    };
+    let _ = screen.remark(remark);
+}
+
+fn tell_of_unclear_machine(screen: &Screen, labels: &[String], fate: Fate) {
+    screen.warn(format!(
+        "the club is not told of the lost computer, as it is not certain which machine that was. If it was {}, ask the \
+         founder to run {}",
+        labels.join(" or "),
+        founders_step(fate)
+    ));
+}
+
+fn tell_of_no_successor(screen: &Screen, why: MachineError) {
+    if matches!(why, MachineError::SpaceWithoutInvitation) {
+        return screen.warn(why);
+    }
+    screen.warn(format!(
+        "this computer gives no space yet ({}). Later, run 'potluck join --space SIZE', or ask for an invitation",
+        failure::text(&why.into())
+    ));
+}
+
+fn tell_of_no_modes(screen: &Screen, folder: &Path, has_keys: bool) {
+    screen.warn(format!(
+        "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a pulled \
+         plug can damage the whole disk. ext4 has neither flaw",
+        human::path(folder),
+        if has_keys { "Every user of this machine can read the keys there. " } else { "" }
+    ));
 }
 
 fn tell_of_no_spare_copy(screen: &Screen, spreads: bool) {
@@ -165,6 +213,9 @@ impl Listener for Context<'_> {
             Notice::Met(Ok(said)) => _ = screen.remark(said.trim()),
             Notice::Met(Err(why)) => screen.warn(why),
             Notice::MachineRetired(result) => tell_of_retired_machine(screen, result),
+            Notice::MachineReported { label, fate, failure } => tell_of_report(screen, &label, fate, failure),
+            Notice::MachineUnclear { labels, fate } => tell_of_unclear_machine(screen, &labels, fate),
+            Notice::NoSuccessor(why) => tell_of_no_successor(screen, why),
             Notice::Foreseen(text) => _ = screen.remark(text),
             Notice::CameBack(Ok(None)) => {}
             Notice::CameBack(Ok(Some(former))) => {
@@ -174,12 +225,7 @@ impl Listener for Context<'_> {
                 "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME', \
                  and 'potluck node vaults assign VAULT MACHINE' lets this one count for your share"
             )),
-            Notice::NoModes { folder, has_keys } => screen.warn(format!(
-                "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a \
-                 pulled plug can damage the whole disk. ext4 has neither flaw",
-                human::path(folder),
-                if has_keys { "Every user of this machine can read the keys there. " } else { "" }
-            )),
+            Notice::NoModes { folder, has_keys } => tell_of_no_modes(screen, folder, has_keys),
             Notice::TokenLives(why) => screen.warn(format!(
                 "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
                  later"

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use potluck_proto::human::Address;
+use potluck_proto::member::Fate;
 use zeroize::Zeroizing;
 
 use super::MachineError;
@@ -88,6 +89,12 @@ pub(crate) enum Notice<'a> {
     CameBack(Result<Option<String>, SessionError>),
     /// The lost machine of a club of two, by its label.
     MachineRetired(Result<String, SessionError>),
+    /// The club is told of the machine with this label, unless there is a `failure`.
+    MachineReported { label: String, fate: Fate, failure: Option<SessionError> },
+    /// The lost computer may have run one of the machines with these labels.
+    MachineUnclear { labels: Vec<String>, fate: Fate },
+    /// This computer has not taken the reported machine's place.
+    NoSuccessor(MachineError),
     /// What a change will do to the club, under a title.
     Foreseen(String),
     /// The file system of this `folder` has no modes. It `has_keys`, or only shards.

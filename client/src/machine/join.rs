@@ -115,6 +115,8 @@ pub(crate) struct Join<'a> {
     nightly: Nightly,
     lacks_device: bool,
     no_service: bool,
+    /// The machine that has joined with the vault still counts, even if it is off now.
+    pub(super) is_further_machine: bool,
 }
 
 impl<'a> Join<'a> {
@@ -140,6 +142,7 @@ impl<'a> Join<'a> {
             about,
             lacks_device: !vault.backs_up_itself()? && nightly.lacks_device(&vault)?,
             no_service,
+            is_further_machine: false,
             nightly,
             vault,
         })
@@ -225,11 +228,8 @@ impl<'a> Join<'a> {
         let has_new_node = about.is_some() && self.has_outlived_node()?;
         let opens = self.needs_vault(folders) || has_new_node || options.locking == Locking::Yes;
         let session = if opens { Some(self.open_vault(passphrase).await?) } else { None };
-        if let (Some(session), Admission::Invited(token), false) =
-            (&session, &self.admission, is_new || about.is_none())
-        {
-            let replaced = Box::pin(session.come_back(host.environment, token.clone())).await;
-            host.listener.tell(Notice::CameBack(replaced));
+        if let Some(session) = session.as_ref().filter(|_| !is_new && about.is_some()) {
+            self.come_back(session).await;
         }
         if !is_new || self.about.is_some() || about.is_none() {
             self.use_up_token().await;
@@ -303,6 +303,29 @@ impl<'a> Join<'a> {
         // A leave that was called off may also have left a device to revoke.
         nightly.retiring.revoke(*host, passphrase, occasion).await;
         Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
+    }
+
+    /// Gives a computer that is set up a node, in place of its member's lost one.
+    pub(super) async fn add_node(&self, options: &JoinOptions) -> Result<Option<About>, MachineError> {
+        let about = self.start_node(options);
+        // An empty folder would pass for a node whose disk is missing.
+        if about.is_err() && self.node.data().exists() && matches!(self.node.about(), Ok(None)) {
+            self.node.remove(true)?;
+        }
+        let about = about?;
+        self.show_way(&about)?;
+        let session = self.host.open(&self.vault, &options.passphrase).await?;
+        self.come_back(&session).await;
+        session.close().await;
+        Ok(about)
+    }
+
+    /// Tells the inviter that the new node takes the place of the vault's former machine.
+    async fn come_back(&self, session: &Session) {
+        if let (Admission::Invited(token), false) = (&self.admission, self.is_further_machine) {
+            let replaced = Box::pin(session.come_back(self.host.environment, token.clone())).await;
+            self.host.listener.tell(Notice::CameBack(replaced));
+        }
     }
 
     /// Hands the backup to the agent. A timer of an earlier version goes once that runs.

@@ -11,6 +11,7 @@ mod lost;
 mod planning;
 mod shut_out;
 mod space;
+mod succession;
 mod words;
 
 use std::path::PathBuf;
@@ -199,7 +200,15 @@ pub(crate) async fn set_up<'a, G: Guide>(
         Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
         Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
     };
-    let join = survey(admission.clone())?;
+    let join = match survey(admission.clone()) {
+        Ok(join) if join.may_have_node() || wishes.space.is_none_or(|space| space.0 == 0) => join,
+        // A successor that was stopped before it had joined has left an empty folder.
+        surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => match succession::survey_unasked(host, wishes).await? {
+            Some(successor) => successor,
+            None => surveyed?,
+        },
+        Err(why) => return Err(why.into()),
+    };
     guide.prepare(&join.vault)?;
     let mut answers = Answers { club: None, name: None, found };
     let Admission::Invited(token) = &admission else { return finish(host, asker, wishes, join, answers).await };
@@ -279,9 +288,6 @@ async fn finish<'a, G: Guide>(
     let mut joined = Box::pin(join.run(about, &options, hand_over)).await?;
     let restores_only = options.folders.is_empty();
     Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
-    if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_proto::os::sleep_warning()) {
-        host.listener.tell(Notice::Sleeps(warning));
-    }
     let recovers =
         Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
     if answers.found.is_some() {
@@ -289,6 +295,17 @@ async fn finish<'a, G: Guide>(
     }
     if recovers {
         crate::machine::agent_folder::AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
+    }
+    if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
+        let coming = Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
+        // It comes last, and a failure is only a notice: the files matter more.
+        match Box::pin(succession::take_place(host, wishes, &options.passphrase, coming)).await {
+            Ok(about) => joined.about = about,
+            Err(why) => host.listener.tell(Notice::NoSuccessor(why)),
+        }
+    }
+    if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_proto::os::sleep_warning()) {
+        host.listener.tell(Notice::Sleeps(warning));
     }
     if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !are_notices_seen(asker).await? {
         host.listener.tell(Notice::Unseen);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::cert::{CERT_LIMIT, MemberCert};
+use potluck_proto::cert::{CERT_LIMIT, MemberCert, VaultCert};
 use potluck_proto::decree::Owner;
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -131,7 +131,22 @@ impl Invites {
 
     /// Stores new invites; durable on return.
     pub fn add(&self, new: &[Invite], now_s: u64) -> io::Result<()> {
+        self.add_to(&mut self.invites.lock(), new, now_s)
+    }
+
+    /// Stores the invite of a `node` for the member of this `vault`, or lets it last longer if it is stored already.
+    pub(crate) fn add_successor(&self, node: Invite, vault: &VaultCert, now_s: u64) -> io::Result<()> {
         let mut invites = self.invites.lock();
+        let known = invites.iter_mut().filter(|part| part.mark == node.mark);
+        if known.map(|part| part.expires_s = node.expires_s).count() > 0 {
+            return self.add_to(&mut invites, &[], now_s);
+        }
+        let mut used = Invite::new(node.mark, InviteKind::Vault, "", 0, node.expires_s);
+        used.redeemed = Some((vault.vault().into(), vault.as_bytes().to_vec()));
+        self.add_to(&mut invites, &[node, used], now_s)
+    }
+
+    fn add_to(&self, invites: &mut Vec<Invite>, new: &[Invite], now_s: u64) -> io::Result<()> {
         if invites.len() + new.len() > LIMIT {
             invites.retain(|invite| invite.expires_s > now_s);
         }
@@ -139,7 +154,7 @@ impl Invites {
             return Err(io::Error::other(format!("more than {LIMIT} invites that can still be redeemed")));
         }
         invites.extend_from_slice(new);
-        durable::replace(&self.path, &encode(&invites))
+        durable::replace(&self.path, &encode(invites))
     }
 
     /// Redeems an invite for `key`. `issue` makes the certificate from the matching invite and the list of all invites.
@@ -322,6 +337,22 @@ mod tests {
             assert_eq!(redeem(&invites, mark, InviteKind::Vault, key), Err(Code::InviteUsed));
         }
         assert_eq!(redeem(&invites, other, InviteKind::Vault, key), Ok(vec![7]));
+    }
+
+    #[test]
+    fn a_successors_invite_admits_one_node_and_no_other_vault_however_often_it_is_asked_for() {
+        let folder = tempfile::tempdir().unwrap();
+        let (invites, mark) = (Invites::open(folder.path()).unwrap(), Mark::of_name(PublicKey([1; 32])));
+        let cert = VaultCert::issue(&potluck_proto::key::SecretKey::from_seed(&[0; 32]), VaultId([2; 32]), 0, 0);
+        let ask = |now_s| invites.add_successor(Invite::new(mark, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
+        let redeem = |kind, key| invites.redeem(mark, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();
+        ask(0).unwrap();
+        assert!(!redeem(InviteKind::Node, 3));
+        for (key, is_admitted) in [(3, true), (4, false)] {
+            ask(5).unwrap();
+            assert_eq!(redeem(InviteKind::Node, key), is_admitted);
+        }
+        assert_eq!([2, 3].map(|key| redeem(InviteKind::Vault, key)), [true, false]);
     }
 
     /// A thousand nodes of 500 GB, and a dozen that claim a huge capacity.

@@ -1,12 +1,13 @@
-//! Takes a machine off the ring once another has joined in its place.
+//! Takes a machine off the ring once another has joined in its place, or its owner has reported it lost.
 //!
-//! Older nodes read no decrees, so this uses what they know: the cluster's key declares the machine lost, and without
+//! Older nodes read neither, so this uses what they know: the cluster's key declares the machine lost, and without
 //! that key its witnesses vote at once. Either is void as soon as the machine runs again.
 
 use std::sync::Arc;
 
+use potluck_proto::id::NodeId;
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{Statement, Verdict};
+use potluck_proto::member::{MemberTable, Statement, Verdict};
 use potluck_proto::vote::{Vote, witnesses};
 use tokio::sync::watch;
 
@@ -18,7 +19,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     views.mark_changed();
     let follow = async {
         while views.changed().await.is_ok() {
-            if membership.view().table.replaced().next().is_some() {
+            if given_up(&membership.view().table).next().is_some() {
                 membership.informed().await;
                 declare(&membership, key.as_ref());
             }
@@ -31,10 +32,15 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
     }
 }
 
+/// Each with the generation of its record.
+fn given_up(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
+    table.replaced().chain(table.reported_lost().map(|report| (report.record.node(), report.record.generation)))
+}
+
 fn declare(membership: &Membership, key: Option<&SecretKey>) {
     let (view, now_ms) = (membership.view(), (membership.clock)());
     let table = &view.table;
-    for (node, generation) in table.replaced().filter(|(node, _)| !view.is_up(node)) {
+    for (node, generation) in given_up(table).filter(|(node, _)| !view.is_up(node)) {
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);
         match key {
             _ if !table.electors().any(|elector| elector == node) => {}

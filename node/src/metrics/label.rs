@@ -200,7 +200,7 @@ impl Call {
         use request::Kind;
         match request {
             Some(Kind::Hello(_)) => Self::Hello,
-            Some(Kind::Redeem(_) | Kind::Claim(_) | Kind::Parcel(_)) => Self::Redeem,
+            Some(Kind::Redeem(_) | Kind::Claim(_) | Kind::Parcel(_) | Kind::Succeed(_)) => Self::Redeem,
             Some(Kind::Alert(_)) => Self::Alert,
             Some(Kind::ProveShard(_)) => Self::ProveShard,
             Some(Kind::Members(_)) => Self::Members,

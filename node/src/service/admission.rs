@@ -36,6 +36,9 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(4);
 /// Longest validity of an invite.
 const VALID_LIMIT_S: u64 = 366 * 86_400;
 
+/// How long a successor's invite lasts after each request for it.
+const SUCCESSOR_VALID_S: u64 = 86_400;
+
 fn check_cluster(core: &Core, cluster: &[u8]) -> Result<(), wire::Error> {
     let own = core.membership.view().table.cluster();
     let message = || format!("this node belongs to cluster {}, the token to another", own.short());
@@ -124,9 +127,7 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
         InviteKind::Vault => Invite::new(mark, kind, "", call.quota, expires_s),
     };
     let (token, invites) = if call.both {
-        let opens = Opens::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
-        let doors = view.table.doors(Some(view.me), |node| view.is_up(node));
-        let token = ShortToken { opens, cluster, secret, doors: doors.into_iter().map(|(_, door)| door).collect() };
+        let token = short_token(&view, secret);
         let mark = Mark::of_name(token.name());
         (token.to_string(), vec![part(mark, InviteKind::Node), part(mark, InviteKind::Vault)])
     } else {
@@ -138,6 +139,36 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
     };
     core.blocking(move |core| core.invites.add(&invites, now_s)).await.map_err(internal)?.map_err(internal)?;
     Ok(wire::AdminReply { token, ..Default::default() })
+}
+
+fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
+    let opens = Opens::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
+    let doors = view.table.doors(Some(view.me), |node| view.is_up(node)).into_iter().map(|(_, door)| door).collect();
+    ShortToken { opens, cluster: view.table.cluster(), secret, doors }
+}
+
+/// Makes the invite for a machine in place of one that the words of `vault` have reported lost.
+///
+/// Until another machine of that member runs, each request gets the same token. So it admits only one, however often
+/// it is asked for. It admits no further vault, which would have no quota.
+pub(super) async fn invite_successor(core: &Arc<Core>, vault: VaultId) -> Result<wire::AdminReply, wire::Error> {
+    let (view, now_ms) = (core.membership.view(), (core.clock)());
+    issuer(core, &view.table)?;
+    view.table.check_room()?;
+    let (former, cert) = view.table.to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
+        wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
+    })?;
+    let zone = former.cert.zone();
+    let machines = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
+    let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
+    hasher.update(&core.identity.key.seed()[..]).update(&machines.to_le_bytes()).update(zone.as_bytes());
+    let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
+    let (mark, now_s) = (Mark::of_name(token.name()), now_ms / 1000);
+    let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALID_S);
+    let cert = cert.clone();
+    let added = core.blocking(move |core| core.invites.add_successor(node, &cert, now_s));
+    added.await.map_err(internal)?.map_err(internal)?;
+    Ok(wire::AdminReply { token: token.to_string(), ..Default::default() })
 }
 
 /// Redeems a token whose secret is sent.

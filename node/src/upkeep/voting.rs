@@ -70,7 +70,7 @@ async fn follow(core: &Core) {
                 }
             }
         }
-        replacing = awaits_replacement(&view).then(|| replacing.unwrap_or_else(Instant::now));
+        replacing = awaits_replacement(&view, (core.clock)()).then(|| replacing.unwrap_or_else(Instant::now));
         // Two processes with one key would supersede each other forever.
         let may_vote = core.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= INTERVAL);
         if may_vote && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
@@ -87,16 +87,15 @@ fn votes(view: &View, node: &NodeId) -> bool {
     !view.has_elders() || view.is_vetted(node)
 }
 
-/// A replaced machine leaves the ring before its successor runs. A vote for the narrower scheme of that moment would
-/// outlast it, so votes wait for up to one [`INTERVAL`].
-fn awaits_replacement(view: &View) -> bool {
+/// A machine that is replaced, or was just reported lost, leaves the ring before its successor runs. A vote for the
+/// narrower scheme of that moment would outlast it, so votes wait for up to one [`INTERVAL`].
+fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     let table = &view.table;
-    let mut zones = table.replaced().filter_map(|(node, _)| Some(table.record(&node)?.cert.zone()));
-    let has_successor = |zone| {
-        let mut others = table.records().filter(|record| table.replaced().all(|(node, _)| node != record.node()));
-        others.any(|record| record.cert.zone() == zone)
-    };
-    !zones.all(has_successor)
+    let recent =
+        table.reported_lost().filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < INTERVAL.as_millis());
+    let gone = Vec::from_iter(table.replaced().map(|(node, _)| node).chain(recent.map(|report| report.record.node())));
+    let mut zones = gone.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
+    !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
 }
 
 /// `None` unless most nodes have answered. While shares are off, there are no books to wait for.

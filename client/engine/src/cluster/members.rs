@@ -517,7 +517,7 @@ impl Cluster {
     }
 
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
-    pub(super) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
+    pub(crate) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let (mut sync, mut turn) = (TableSync::new(None), None);
         loop {
             let view = self.members().view();

@@ -115,6 +115,7 @@ table! {
     Clock       "clock"       Careful  0     7         Normal   false  Upkeep    Some("failed");
     Upkeep      "upkeep"      Careful  0     7         Normal   false  Upkeep    Some("failed");
     Stalled     "stalled"     Careful  6     7         Normal   false  Careful   Some("failed");
+    Stolen      "stolen"      None     0     3         Urgent   false  Club      None;
     Deleted     "deleted"     None     0     7         Urgent   false  Deleted   None;
     Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
     Recovered   "recovered"   None     0     30        High     false  Recovered None;

@@ -185,6 +185,9 @@ pub enum Remedy {
     RetireMachine {
         node: NodeId,
     },
+    EvictMachine {
+        node: NodeId,
+    },
     EndVault {
         vault: VaultId,
     },
@@ -262,6 +265,7 @@ impl Remedy {
             Self::RetireMachine { node } => {
                 step("retire-machine", "Go on without it", &["node", "lost", &node.short()])
             }
+            Self::EvictMachine { node } => step("evict-machine", "Shut it out", &["node", "evict", &node.short()]),
             Self::EndVault { vault } => {
                 step("end-vault", "The founder ends them", &["node", "vaults", "end", &vault.short()])
             }

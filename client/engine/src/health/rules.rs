@@ -19,7 +19,7 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 21] = [
+const RULES: [(Witness, Rule); 22] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::remarks),
@@ -37,6 +37,7 @@ const RULES: [(Witness, Rule); 21] = [
     (Witness::Vault, computers::unsaved),
     (Witness::Vault, reminders::club),
     (Witness::Vault, club::machines),
+    (Witness::Vault, club::thefts),
     (Witness::Vault, club::absences),
     (Witness::Vault, club::room_loss),
     (Witness::Vault, club::members),

@@ -50,6 +50,8 @@ impl ProblemKind {
             Self::Clock => ["This computer's clock is wrong.", "Set it, so that old backups can be thinned out."],
             Self::Upkeep => ["Old backups could not be looked after.", "New ones are made all the same."],
             Self::Stalled => ["The care of old backups has not ended for long.", "Leave this computer on for a night."],
+            Self::Stolen => ["A stolen machine is still in the club.",
+                "The club relies on it, until the member with the club's key shuts it out."],
             Self::Deleted => ["Much was deleted from your backups.", "If that was not meant, it can still come back."],
             Self::Shrunk => ["Many files have disappeared from a computer of yours.",
                 "Put them back, or if you have moved them, tick their new place under Settings."],

@@ -14,7 +14,7 @@ use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
 use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
 
-use super::facts::outlook::{AbsentMachine, DepartedMember, FailingDisk, SmallDisk};
+use super::facts::outlook::{AbsentMachine, DepartedMember, FailingDisk, SmallDisk, StolenMachine};
 use super::facts::room_loss::{RoomLoss, RoomLossCause};
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
@@ -120,6 +120,7 @@ fn troubled(kind: Kind) -> Status {
             since_ms: NOW,
         }),
         Kind::Stalled => facts.chores.begin(LAST_WEEK),
+        Kind::Stolen => facts.outlook.stolen.push(StolenMachine { node: NodeId([3; 32]), label: "attic".into() }),
         Kind::Deleted => guard.large_deletions.push(LargeDeletion::default()),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
         Kind::Recovered => local.recovery = read(json!({ "ended_ms": NOW, "late_conflicts": 1 })),

@@ -5,6 +5,7 @@
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
 pub(super) mod folders;
+mod lost_machine;
 pub(super) mod offline;
 mod partner;
 pub(super) mod succession;

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use potluck_engine::computers::{note_successor, withdraw_successor};
 use potluck_engine::recovery::{LostComputer, Recovery};
 use potluck_proto::durable;
+use potluck_proto::member::Fate;
 use potluck_proto::text::{bare, same_name};
 
 use super::guide::{Answer, Asker, Guide, Listed, Question, refuse};
 use super::planning::{Agreed, Planning};
 use super::shut_out::{lock, lock_out, retire, retire_machine};
-use super::{Loss, Wishes, words};
+use super::{Loss, Wishes, succession, words};
 use crate::archive::readable_snapshots;
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent::OwnAgent;
@@ -34,6 +35,8 @@ pub(super) struct Found {
     /// What the lost computer has backed up, as it lies here.
     pub(super) folders: Option<Vec<PathBuf>>,
     pub(super) locked_out: Option<LockedOut>,
+    /// The club was told of the lost computer's node.
+    pub(super) has_reported_node: bool,
 }
 
 /// Makes this computer one more of a member's.
@@ -77,7 +80,7 @@ pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Res
     });
     waiting(host.observer, "the machines to list this computer's new key", renewed).await?;
     host.words.get_or_init(|| words);
-    Ok(Found { passphrase, folders: Nightly::of(vault)?.folders()?, locked_out: None })
+    Ok(Found { passphrase, folders: Nightly::of(vault)?.folders()?, locked_out: None, has_reported_node: false })
 }
 
 /// Finds the vault, shuts the lost computer out, and leaves its settings and the plan for its files for the agent.
@@ -88,7 +91,7 @@ pub(super) async fn recover<G: Guide>(
     address: Option<NodeAddress>,
 ) -> Result<Found, G::Error> {
     let (session, state, passphrase) = words::open(host, asker, address).await?;
-    let mut found = Found { passphrase, folders: None, locked_out: None };
+    let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
     let (mark, done) =
         (begun(session.folder()), Box::pin(take_over(host, asker, wishes, (&session, state), &mut found)).await);
     session.close().await;
@@ -125,13 +128,7 @@ async fn take_over<G: Guide>(
     }
     let ((mut lost, loss), mut is_trusted) = (choose(asker, &computers, &wishes.loss, vault)?, true);
     if loss.is_stolen {
-        retire_machine(host, session, lost.as_ref()).await;
-        lock(host, session, &found.passphrase, true).await?;
-        found.locked_out = Some(lock_out(host, session, (&computers, lost.as_ref()), loss.since_ms).await?);
-        state = session.state().await.map_err(MachineError::from)?;
-        if let Some(stolen) = &mut lost {
-            (*stolen, is_trusted) = before_theft(host, (session, &state), stolen, loss.since_ms).await?;
-        }
+        (state, is_trusted) = shut_thief_out(host, session, (&computers, &mut lost), loss.since_ms, found).await?;
     }
     let planned = match &lost {
         Some(lost) => {
@@ -180,7 +177,9 @@ async fn take_over<G: Guide>(
         host.listener.tell(Notice::Doubt(format!("this computer is not noted as the stolen one's successor: {why}")));
     }
     if !loss.is_stolen {
-        retire_machine(host, session, lost.as_ref().filter(|_| !loss.still_works)).await;
+        let gone = lost.as_ref().filter(|_| !loss.still_works);
+        retire_machine(host, session, gone).await;
+        found.has_reported_node = succession::report(host, session, gone, Fate::Lost).await;
         // A computer that is replaced needs its key for one more backup.
         lost.take_if(|_| Recovery::unfinished(vault).is_some_and(|it| it.awaits_last_backup()));
         // The nodes would never take a revoked device's backups from the copy.
@@ -191,6 +190,31 @@ async fn take_over<G: Guide>(
         retire(host, session, lost.as_ref(), (locks, &found.passphrase)).await?;
     }
     Ok(())
+}
+
+/// Leaves the `stolen` computer as it was when it was last safe. Returns the new state, and whether that computer's
+/// backups can be trusted.
+async fn shut_thief_out(
+    host: Host<'_>,
+    session: &Session,
+    (computers, stolen): (&[LostComputer], &mut Option<LostComputer>),
+    since_ms: Option<u64>,
+    found: &mut Found,
+) -> Result<(State, bool), MachineError> {
+    retire_machine(host, session, stolen.as_ref()).await;
+    let shut_out = Box::pin(async {
+        lock(host, session, &found.passphrase, true).await?;
+        found.locked_out = Some(lock_out(host, session, (computers, stolen.as_ref()), since_ms).await?);
+        let (state, mut is_trusted) = (session.state().await?, true);
+        if let Some(stolen) = stolen.as_mut() {
+            (*stolen, is_trusted) = before_theft(host, (session, &state), stolen, since_ms).await?;
+        }
+        Ok((state, is_trusted))
+    });
+    let shut_out = shut_out.await;
+    // Also after a failure: without that machine, the others may be a quorum for the next try.
+    found.has_reported_node = succession::report(host, session, stolen.as_ref(), Fate::Stolen).await;
+    shut_out
 }
 
 /// Gives the club the backups that only a copy has. Returns whether it may still lack some.

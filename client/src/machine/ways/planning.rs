@@ -14,6 +14,9 @@ use crate::machine::error::MachineError;
 use crate::machine::node::free_in;
 use crate::session::{ListedSnapshot, Session, State};
 
+const GIVES_SPACE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
+                           disk has room. Your system may ask for your password for that.";
+
 const GOES_ON: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
 
 const DOUBT: &str = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may \
@@ -168,6 +171,8 @@ impl Planning<'_> {
         notes.extend(plan.places.is_doubted.then(|| DOUBT.into()));
         notes.extend(self.lost.has_twin.then(|| TWIN.into()));
         let mut settings = inheritance.map_or_else(|| vec![GOES_ON.into()], Inheritance::sentences);
+        let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
+        settings.extend((had_node && !self.loss.still_works).then(|| GIVES_SPACE.into()));
         settings.extend(replaces.then(|| HANDOVER.into()));
         settings.extend((replaces && !plan.is_chosen).then(|| FOLLOWS.into()));
         let listed = |kept: &ListedSnapshot| ListedBackup {

@@ -125,6 +125,12 @@ pub(super) fn choose<G: Guide>(
     asker.until(Question::Space(&outlook), read)
 }
 
+/// What a successor gives: as much as the `former` machine, so that the club's scheme and shares stay. A quarter of the
+/// `free` space stays the member's own. `None` if that leaves next to nothing.
+pub(super) fn of_successor(former: u64, free: u64) -> Option<ByteSize> {
+    Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
+}
+
 /// Asks a founder whose only node would share a disk with these `kept` folders. It may add to the `disks`. Returns
 /// whether the backups are to wait for the first friend.
 pub(super) fn when_alone<G: Guide>(
@@ -166,6 +172,12 @@ pub(super) fn show_change<G: Guide>(asker: &Asker<'_, G>, join: &Join<'_>, space
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_successor_gives_as_much_as_the_lost_machine_where_its_disk_has_the_room() {
+        let given = [1000, 400, 40].map(|free| of_successor(500 * GB, free * GB).map(|size| size.0 / GB));
+        assert_eq!(given, [Some(500), Some(300), None]);
+    }
 
     #[test]
     fn the_size_that_buys_the_second_loss_is_preselected_where_the_disk_has_it() {

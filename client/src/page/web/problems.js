@@ -33,6 +33,7 @@ function errandOf({ action, command }, subject, { governs, hasNode }) {
     case "take-over": return hasNode && { do: action };
     case "invite": return governs && { do: action };
     case "retire-machine": return hasNode && { do: "remove", machines: id, vaults: [] };
+    case "evict-machine": return governs && { do: "remove", machines: id, vaults: [] };
     case "end-vault": return governs && { do: "remove", machines: [], vaults: id };
     case "choose-scheme": case "schemes": return governs && { do: "scheme" };
     default: return { do: "remedy", action, subject };

@@ -2,7 +2,7 @@
 
 use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
-use potluck_proto::member::MemberTable;
+use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::State;
 use potluck_proto::wire::StatusReply;
@@ -30,6 +30,14 @@ pub(crate) struct ClubOutlook {
     pub(crate) small_disks: Vec<SmallDisk>,
     /// The machines that are away, if this member can retire them.
     pub(crate) absent: Vec<AbsentMachine>,
+    /// Those on the ring that are this member's, or that it can evict.
+    pub(crate) stolen: Vec<StolenMachine>,
+}
+
+#[derive(Debug)]
+pub(crate) struct StolenMachine {
+    pub(crate) node: NodeId,
+    pub(crate) label: String,
 }
 
 /// A machine of this member whose disk holds less than it offers.
@@ -115,6 +123,8 @@ impl ClubOutlook {
         });
         // The club's key is used on a machine that invites.
         let can_retire = reports.inviters.iter().any(is_own);
+        let members = table.members().map(SignedRecord::node);
+        let stolen = members.filter(|node| (can_retire || is_own(node)) && table.is_stolen(node));
         Self {
             misses_goal,
             safer: club.safer().and_then(offer),
@@ -129,6 +139,7 @@ impl ClubOutlook {
             failing_disks: failing_disks.collect(),
             small_disks: small_disks.collect(),
             absent: if can_retire { AbsentMachine::all(reports) } else { Vec::new() },
+            stolen: stolen.map(|node| StolenMachine { node, label: reports.label(node) }).collect(),
         }
     }
 }

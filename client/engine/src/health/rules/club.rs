@@ -6,7 +6,7 @@ use potluck_proto::short::Reason;
 
 use super::ProblemList;
 use crate::health::facts::Status;
-use crate::health::facts::outlook::SchemeOffer;
+use crate::health::facts::outlook::{SchemeOffer, StolenMachine};
 use crate::health::facts::room_loss::RoomLossCause;
 use crate::health::policy::ProblemKind;
 use crate::health::problem::Remedy;
@@ -76,6 +76,18 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
         let names = outlook.outdated.join(", ");
         list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.5: {names}"))
             .advise("Ask their owners to upgrade. Until then, a machine that joins may lower everybody's room.");
+    }
+}
+
+pub(super) fn thefts(facts: &Status, list: &mut ProblemList<'_>) {
+    for StolenMachine { node, label } in &facts.outlook.stolen {
+        list.add(ProblemKind::Stolen, format!("the machine {label} is reported stolen, and is still in the club"))
+            .about(label)
+            .advise(
+                "Ask its owner whether that is true. The club relies on it until it is evicted, which needs the club's \
+                 key. The owner stays a member, and keeps all backups.",
+            )
+            .offer(Remedy::EvictMachine { node: *node });
     }
 }
 

@@ -1,8 +1,6 @@
 //! A member of a club of two has lost its machine. The other machine alone is no quorum until the lost one is retired.
 
-use tokio::time::Instant;
-
-use super::{CLOSE_DEADLINE, FIRST_STATE_PAUSE, LOOK_TIME, contacts, stranger};
+use super::{CLOSE_DEADLINE, contacts, stranger};
 use crate::cluster::join;
 use crate::session::{Environment, Session, SessionError};
 
@@ -32,11 +30,7 @@ impl Session {
         if self.cluster().connect().await?.ring.contains(&lost.node()) {
             return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
         }
-        // The survivor takes a moment to become a quorum by itself.
-        let over = Instant::now() + LOOK_TIME;
-        while matches!(self.state_onwards().await, Err(SessionError::NoQuorum(_))) && Instant::now() < over {
-            tokio::time::sleep(FIRST_STATE_PAUSE).await;
-        }
+        self.wait_for_new_quorum().await;
         Ok(table.labels().remove(&lost.node()))
     }
 }

@@ -280,7 +280,7 @@ impl Session {
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
     }
 
-    async fn publish(&self, revocations: &[Revocation]) -> Result<(), SessionError> {
+    pub(in crate::session) async fn publish(&self, revocations: &[Revocation]) -> Result<(), SessionError> {
         let revocations = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
         let members = self.inner.cluster.members();
         members.merge(&wire::Table { revocations, ..wire::Table::default() });

@@ -141,7 +141,8 @@ pub(super) async fn remove(page: &Dialogue<'_>, machines: &[String], vaults: &[S
         let is_key = |seed| table.cluster() == SecretKey::from_seed(&seed).public().into();
         ensure!(is_partner || is_key(*phrase::read(&answer.text)?), "these are not the words of the club’s key");
         for node in &machines {
-            governor.run(if is_off(node) { "lost" } else { "evict" }, node, &answer.text)?;
+            let may_return = is_partner || (is_off(node) && !table.is_stolen(node));
+            governor.run(if may_return { "lost" } else { "evict" }, node, &answer.text)?;
         }
         let mut ended = vaults.iter().filter(|_| machines.is_empty() || answer.option == 1);
         ended.try_for_each(|vault| governor.run("vaults end", vault, &answer.text))

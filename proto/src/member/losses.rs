@@ -1,0 +1,282 @@
+//! What a member's words say of the member's own machine: that it is lost, or stolen.
+//!
+//! A report travels as the revocation of a device that does not exist. So every released node keeps it and passes it
+//! on, and no other member can forge it. Layout: FORMAT.md, "Revocation".
+
+use super::{MemberTable, SignedRecord, Standing};
+use crate::cert::Revocation;
+use crate::id::{DeviceId, NodeId, VaultId};
+use crate::key::SecretKey;
+use crate::name::NodeName;
+use crate::text::same_name;
+
+/// Begins the id of the device. No real key begins so, except by a search of 2^56 steps.
+const TAG: &[u8; 7] = b"machine";
+
+/// So many bytes of the node's id end it.
+const NODE_PREFIX: usize = 16;
+
+/// A member's words admit at most one machine in this time. A machine that was reported lost can come back, so any
+/// member could otherwise bring a majority in.
+const SUCCESSION_GAP_MS: u64 = 365 * 86_400_000;
+
+/// What has become of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// It is gone for good. That is void once it runs again.
+    Lost = 0,
+    /// The same, but it stays a danger if it runs.
+    Stolen = 1,
+}
+
+/// A report by a vault about a machine of its member.
+#[derive(Debug, Clone, Copy)]
+pub struct LossReport<'a> {
+    vault: VaultId,
+    /// The machine's newest record.
+    pub record: &'a SignedRecord,
+    fate: Fate,
+    /// The machine has not run since.
+    is_absent: bool,
+    /// When it was made, by its maker's clock, in milliseconds since 1970.
+    pub issued_ms: u64,
+}
+
+/// The node that has run on a member's computer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum NodeOfComputer {
+    /// This one.
+    Known(NodeId),
+    /// Perhaps one of these, which are on the ring.
+    Among(Vec<NodeId>),
+}
+
+impl LossReport<'_> {
+    /// The entry by which a `vault`'s key reports the machine with this `record`.
+    #[must_use]
+    pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: Fate, issued_ms: u64) -> Revocation {
+        let mut id = [0; 32];
+        let parts = [&TAG[..], &[fate as u8], &record.generation.to_le_bytes(), &record.node().0[..NODE_PREFIX]];
+        id.copy_from_slice(&parts.concat());
+        Revocation::issue(vault, DeviceId(id), issued_ms)
+    }
+}
+
+impl MemberTable {
+    fn loss_report(&self, revocation: &Revocation) -> Option<LossReport<'_>> {
+        let device = revocation.device();
+        let (fate, rest) = device.0.strip_prefix(TAG)?.split_first()?;
+        let fate = *[Fate::Lost, Fate::Stolen].get(usize::from(*fate))?;
+        let (generation, prefix) = rest.split_first_chunk()?;
+        let mut machines = self.machines_of(&revocation.vault());
+        let record = machines.find(|record| record.node().0.starts_with(prefix))?;
+        let is_absent = record.generation == u64::from_le_bytes(*generation);
+        Some(LossReport { vault: revocation.vault(), record, fate, is_absent, issued_ms: revocation.issued_ms })
+    }
+
+    /// The reports that still hold.
+    fn loss_reports(&self) -> impl Iterator<Item = LossReport<'_>> {
+        let all = self.revocations.values().filter_map(|revocation| self.loss_report(revocation));
+        all.filter(|report| report.is_absent || report.fate == Fate::Stolen)
+    }
+
+    /// All machines that a vault's member has ever had.
+    fn machines_of(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> + use<'_> {
+        let zone = self.owner(vault).map(|owner| owner.zone.as_str());
+        self.records().filter(move |record| Some(record.cert.zone()) == zone)
+    }
+
+    /// The reports about machines that have not run since.
+    #[doc(hidden)]
+    pub fn reported_lost(&self) -> impl Iterator<Item = LossReport<'_>> {
+        self.loss_reports().filter(|report| report.is_absent)
+    }
+
+    /// Whether the words of a machine's owner have called it stolen.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stolen(&self, node: &NodeId) -> bool {
+        self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
+    }
+
+    /// The reported machine in whose place a vault's member may bring another, without asking anybody. The club's
+    /// decision to remove a member or a machine stands against that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_succeed(&self, vault: &VaultId, now_ms: u64) -> Option<&SignedRecord> {
+        let mut admitted_ms = Vec::from_iter(self.machines_of(vault).map(|record| record.cert.issued_ms));
+        admitted_ms.sort_unstable();
+        let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= SUCCESSION_GAP_MS);
+        let is_removed_since = |lost: &SignedRecord| {
+            let mut later = self.machines_of(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
+            later.any(|record| self.standing(&record.node()) == Some(Standing::Evicted))
+        };
+        let is_vacant = |record: &&SignedRecord| {
+            !record.left && !is_removed_since(record) && self.replaced().all(|(node, _)| node != record.node())
+        };
+        let vacant = self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms);
+        vacant.filter(|_| has_waited && !self.ends(vault))
+    }
+
+    fn reported_by(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> {
+        self.loss_reports().filter(move |report| report.vault == *vault).map(|report| report.record)
+    }
+
+    /// Whether nobody can be asked to recode a vault's data: it has ended, or its member has gone. A member who has
+    /// reported its last machine is still there.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_left_behind(&self, vault: &VaultId) -> bool {
+        let last = || self.machines_of(vault).max_by_key(|record| record.cert.issued_ms);
+        self.ends(vault) || (self.has_departed(vault) && self.reported_by(vault).all(|record| Some(record) != last()))
+    }
+
+    /// The node of a computer of a vault's member. The computer is called `host`, and has last backed up at `last_ms`.
+    /// Its backups may not say whether it `has_node`.
+    ///
+    /// In doubt it names none, as the club would go on without a sound machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn node_of_computer(&self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
+        let mut machines = Vec::from_iter(self.machines_of(vault));
+        if machines.len() > 1 {
+            machines.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
+        }
+        let mut nodes = Vec::from_iter(machines.into_iter().map(SignedRecord::node));
+        nodes.retain(|node| self.replaced().all(|(replaced, _)| replaced != *node));
+        let host = NodeName::of_host(host);
+        let is_namesake = |node: &NodeId| {
+            self.name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
+        };
+        let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
+        // The computer's node may have been invited under another name.
+        let is_elsewhere = self.members().map(SignedRecord::node).any(|node| is_namesake(&node));
+        let own = self.owner(vault).and_then(|owner| owner.node).filter(|_| has_node && !is_elsewhere);
+        match (&namesakes[..], &nodes[..]) {
+            ([only], _) => NodeOfComputer::Known(*only),
+            (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
+            _ => {
+                nodes.retain(|node| self.standing(node) == Some(Standing::Member));
+                NodeOfComputer::Among(nodes)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cert::{MemberCert, VaultCert};
+    use crate::decree::{Owner, Ruling};
+    use crate::ending::Ending;
+    use crate::member::{MemberRecord, Statement, Verdict};
+
+    const CLUSTER: u8 = 99;
+    const ANN: u8 = 50;
+    const BOB: u8 = 51;
+
+    fn key(seed: u8) -> SecretKey {
+        SecretKey::from_seed(&[seed; 32])
+    }
+
+    fn node(seed: u8) -> NodeId {
+        key(seed).public().into()
+    }
+
+    fn vault(seed: u8) -> VaultId {
+        key(seed).public().into()
+    }
+
+    /// Machine 1 is Ann's, and 2 is Bob's.
+    fn club() -> MemberTable {
+        let mut table = MemberTable::new(key(CLUSTER).public().into());
+        for (member, zone, machine) in [(ANN, "ann", 1), (BOB, "bob", 2)] {
+            run(&mut table, machine, zone, 0);
+            table.add_vault(VaultCert::issue(&key(CLUSTER), vault(member), 0, 0));
+            decree(&mut table, Ruling::Belongs(vault(member), Owner { zone: zone.into(), node: Some(node(machine)) }));
+        }
+        table
+    }
+
+    fn decree(table: &mut MemberTable, ruling: Ruling) {
+        table.merge(&table.decree((&key(CLUSTER)).into(), [ruling]));
+    }
+
+    fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
+        let cert = MemberCert::issue(&key(CLUSTER), node(machine), zone, 0, admitted_ms);
+        let generation = table.record(&node(machine)).map_or(1, |old| old.generation + 1);
+        let (addresses, software, left, leaving, full, fill) = Default::default();
+        let record =
+            MemberRecord { cert, generation, life: 1, addresses, capacity: 1, left, leaving, full, fill, software };
+        table.add_record(record.sign(&key(machine)));
+    }
+
+    fn report(table: &mut MemberTable, member: u8, machine: u8, fate: Fate) {
+        assert!(table.add_revocation(LossReport::sign(&key(member), table.record(&node(machine)).unwrap(), fate, 0)));
+    }
+
+    fn lost(table: &MemberTable) -> Vec<NodeId> {
+        table.reported_lost().map(|report| report.record.node()).collect()
+    }
+
+    fn vacant(table: &MemberTable, now_ms: u64) -> Option<NodeId> {
+        table.to_succeed(&vault(BOB), now_ms).map(SignedRecord::node)
+    }
+
+    #[test]
+    fn only_the_owner_reports_and_only_a_theft_outlasts_a_start() {
+        let mut table = club();
+        report(&mut table, ANN, 2, Fate::Stolen);
+        assert_eq!((lost(&table), table.is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
+        for (fate, is_stolen) in [(Fate::Lost, false), (Fate::Stolen, true)] {
+            report(&mut table, BOB, 2, fate);
+            assert_eq!((lost(&table), vacant(&table, 0)), (vec![node(2)], Some(node(2))));
+            run(&mut table, 2, "bob", 0);
+            let after = (lost(&table), table.is_stolen(&node(2)), vacant(&table, 0).is_some());
+            assert_eq!(after, (vec![], is_stolen, is_stolen));
+        }
+    }
+
+    #[test]
+    fn the_words_admit_one_machine_a_year_and_no_member_that_was_removed() {
+        let mut table = club();
+        report(&mut table, BOB, 2, Fate::Lost);
+        let (mut evicted, mut ended) = (table.clone(), table.clone());
+        evicted.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Evicted, 0));
+        ended.add_ending(Ending::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
+        assert_eq!([&evicted, &ended].map(|table| vacant(table, 0)), [None; 2]);
+
+        run(&mut table, 3, "bob", 10);
+        let mut evicted = table.clone();
+        evicted.add_statement(Statement::issue(&key(CLUSTER), node(3), Verdict::Evicted, 0));
+        assert_eq!(vacant(&evicted, 2 * SUCCESSION_GAP_MS), None, "an older machine is no way back");
+        report(&mut table, BOB, 3, Fate::Lost);
+        assert_eq!([9, 10].map(|ms| vacant(&table, SUCCESSION_GAP_MS + ms)), [None, Some(node(3))]);
+    }
+
+    #[test]
+    fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
+        let mut table = club();
+        assert!(!table.is_left_behind(&vault(BOB)));
+        table.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Lost { generation: 1 }, 0));
+        assert!(table.is_left_behind(&vault(BOB)));
+        report(&mut table, BOB, 2, Fate::Lost);
+        assert!(!table.is_left_behind(&vault(BOB)));
+    }
+
+    #[test]
+    fn a_computers_node_is_named_only_if_no_other_can_be_meant() {
+        let mut table = club();
+        let of = |table: &MemberTable, last_ms, has_node| table.node_of_computer(&vault(BOB), "pc", last_ms, has_node);
+        assert_eq!(of(&table, 5, true), NodeOfComputer::Known(node(2)));
+        assert_eq!(of(&table, 5, false), NodeOfComputer::Among(vec![node(2)]));
+        run(&mut table, 3, "bob", 10);
+        assert!(matches!(of(&table, 20, true), NodeOfComputer::Among(both) if both.len() == 2));
+
+        // The same computer is recovered again, after the third machine has succeeded it.
+        decree(&mut table, Ruling::Replaced(node(2), 1));
+        decree(&mut table, Ruling::Belongs(vault(BOB), Owner { zone: "bob".into(), node: Some(node(3)) }));
+        assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
+        assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
+    }
+}
