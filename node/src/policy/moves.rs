@@ -207,6 +207,16 @@ impl Placement<'_> {
         to_rebuild.truncate(takers.len());
     }
 
+    /// Whether a repair only stands in for a home that is away, while the stripe has a shard to spare. That must not
+    /// fill the other disks, or one large machine's holiday would stop everybody's backups.
+    pub(crate) fn is_precaution(&self) -> bool {
+        let (view, scheme) = (&self.at.view, self.census.scheme);
+        let homes = view.ring.walk_stripe(self.stripe, scheme).take(scheme.n());
+        let walk = self.at.walk(self.stripe, scheme);
+        homes.iter().any(|home| !view.is_up(home))
+            && plan::holders(&self.census.facts(&walk, self.up)).len() > scheme.k()
+    }
+
     /// The nodes to tell when a shard has moved: the other holders and the homes.
     pub(crate) fn audience(&self) -> BTreeSet<NodeId> {
         let (view, scheme) = (&self.at.view, self.census.scheme);

@@ -315,6 +315,7 @@ impl Round<'_> {
     ) -> Outcome {
         let (core, view, stripe) = (self.core, self.view, header.id());
         let (mut outcome, mut taken, vault) = (Outcome::Whole, BTreeSet::new(), VaultTag::from(&header.vault));
+        let is_precaution = self.found.placement(&core.situation(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
             let mut placed = false;
             for target in targets {
@@ -327,7 +328,7 @@ impl Round<'_> {
                 let _turn = self.places.acquire_many(self.slots(header)).await;
                 // A refused shard costs budget too, since it was sent.
                 core.pace_for(shard_cost(shard.len()), urgent).await;
-                let piece = Piece { header, index, shard: &shard, tree: &tree };
+                let piece = Piece { header, index, shard: &shard, tree: &tree, is_precaution };
                 let sent = Instant::now();
                 let is_taken = place(core, view, self.slow, piece, target).await;
                 self.lines.lock().transferred(sent.elapsed(), deadline(shard.len()), Instant::now());
@@ -457,11 +458,12 @@ struct Piece<'a> {
     index: usize,
     shard: &'a Bytes,
     tree: &'a BlockTree,
+    is_precaution: bool,
 }
 
 /// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
 async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
-    let Piece { header, index, shard, tree } = piece;
+    let Piece { header, index, shard, tree, is_precaution } = piece;
     let refused = |refused| core.refusals.add(target, refused, &view.table, Instant::now());
     let no_room = Refused::Room { len: header.shard_len };
     // The receiver must know which sweeps the shard outlives.
@@ -484,6 +486,7 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
         header: header.bytes().clone(),
         index: index as u32,
         sweep,
+        is_precaution,
         ..Default::default()
     });
     match core.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
@@ -566,7 +569,7 @@ pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index:
     let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
     core.pace_for(shard_cost(read.data.len()), core.leaving()).await;
     let slow = Slow::default();
-    let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree };
+    let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
     if !place(core, view, &slow, piece, to).await {
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }

@@ -94,6 +94,9 @@ pub(super) async fn put(
     let extent = shard_extent(call.header.len(), payload.len());
     trash::wait_for_room(core, extent).await;
     let stored = work(core, move |core| {
+        if call.is_precaution && !core.store.can_spare(extent) {
+            return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
+        }
         let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
         let index = call.index as usize;
         let room = quota::check(core, &header, index, writer.is_none())?;

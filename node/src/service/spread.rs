@@ -45,6 +45,7 @@ pub(super) async fn answer(
         sweep: header.born,
         enrolls: call.enrolls,
         helped: true,
+        is_precaution: false,
     };
     let shards = work(core, move |_| code(&header, &data)).await?;
     let (core, caller) = (core.clone(), caller.clone());

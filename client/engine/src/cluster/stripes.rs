@@ -153,7 +153,7 @@ impl Cluster {
             prefer_vetted(scheme, &mut walk, ready(&view).copied().filter(|node| self.members().is_vetted(node)));
         }
         let mut placing = Placing::new(scheme, walk);
-        let call = wire::PutShard { header: header.bytes().clone(), index: 0, sweep, enrolls, helped: false };
+        let call = wire::PutShard { header: header.bytes().clone(), sweep, enrolls, ..Default::default() };
         let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, left)).await;
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
         let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));

@@ -152,3 +152,13 @@ fn no_more_is_rebuilt_than_nodes_take_and_suspect_ones_come_last() {
     found.placement(&world.at(), &STRIPE).choose_targets(&mut to_rebuild, |node| *node == world.walk[8]);
     assert_eq!(to_rebuild, [0, 1, 2].map(|index| (index, [9, 8, 7].map(|place| world.walk[place]).to_vec())));
 }
+
+#[test]
+fn a_repair_is_a_precaution_only_for_an_absent_home_and_with_a_shard_to_spare() {
+    for (away, is_precaution) in [(&[][..], false), (&[1], true), (&[1, 2], true), (&[1, 2, 3], false)] {
+        let (mut world, mut ledger) = World::settled(10, 0);
+        world.set_up(away, false);
+        let found = world.look(&mut ledger, Cause::Search);
+        assert_eq!(found.placement(&world.at(), &STRIPE).is_precaution(), is_precaution, "{away:?}");
+    }
+}

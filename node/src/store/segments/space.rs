@@ -262,6 +262,11 @@ impl SegmentStore {
         self.tight.load(Ordering::Relaxed) && self.room().is_ok_and(|room| room < bytes) && self.will_take(bytes)
     }
 
+    /// Whether a tenth of the capacity stays free after a put of `bytes`.
+    pub(crate) fn can_spare(&self, bytes: u64) -> bool {
+        self.disk.space().is_ok_and(|space| self.will_take(bytes + self.capacity.min(space.total) / 10))
+    }
+
     /// Whether a put of `bytes` fits, now or after freeing reclaimable space.
     #[must_use]
     pub fn will_take(&self, bytes: u64) -> bool {
