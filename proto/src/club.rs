@@ -47,8 +47,6 @@ pub struct Club {
     has_books: bool,
     /// The part of its usable space that each member has earned, by its zone.
     merits: BTreeMap<String, f64>,
-    /// The bytes of one shard of each stripe, if the nodes have counted their stripes. No machine takes more.
-    one_shard_each: Option<f64>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -95,7 +93,6 @@ impl Club {
             members: Vec::new(),
             has_books: !table.has_shares(),
             merits: BTreeMap::new(),
-            one_shard_each: None,
         };
         club.members = shares::drafts(table, &club.disks(), &[]);
         club.ring_hash = club.hash_of_ring();
@@ -136,11 +133,6 @@ impl Club {
         table: &MemberTable,
         reports: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
     ) -> Self {
-        let reports = Vec::from_iter(reports);
-        let sum = |figure: fn(&StatusReply) -> u64| reports.iter().map(|(_, it)| figure(it) as f64).sum::<f64>();
-        let stripes = sum(|it| it.stripes_whole) + sum(|it| it.stripes_degraded) + sum(|it| it.stripes_at_risk);
-        let are_counted = stripes > 0.0 && sum(|it| it.stripes_unknown) == 0.0;
-        self.one_shard_each = are_counted.then(|| stripes * sum(|it| it.used) / sum(|it| it.shards).max(1.0));
         let mut books = Vec::new();
         for (node, report) in reports {
             books.extend(report.books.as_ref().map(|books| (node, books)));

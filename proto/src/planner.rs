@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use self::odds::REPLACEMENT;
 pub use self::odds::{HOME_UPLINK, Odds};
-pub use self::room::{Room, free_on, room_for_shards};
-pub(crate) use self::room::{fits, for_shards};
+pub(crate) use self::room::for_shards;
+pub use self::room::{Room, fits, free_on, room_for_shards};
 use crate::member::{MemberTable, SignedRecord};
 use crate::scheme::ASSUMED_UPTIME;
 use crate::stripe::Scheme;

@@ -58,7 +58,7 @@ case_a_leave_without_room_is_foreseen_and_can_be_called_off() {
     start 3
     eventually sees 2 3
     ends 1 potluck node leave --dry-run --data node2
-    says 'lack room for about'
+    says 'lack room for the'
     potluck node leave --data node2 2>leave.log &
     watcher=$!
     eventually grep 'still here' leave.log
@@ -77,6 +77,25 @@ case_a_leave_without_room_is_foreseen_and_can_be_called_off() {
     potluck node leave --data node2
     ends 1 potluck node leave --cancel --data node2
     says 'has left already'
+    stop 2
+    potluck cat a | cmp - f/a
+}
+
+case_the_data_of_a_member_who_has_gone_blocks_no_leave_and_stays_readable() {
+    export POTLUCK_SURVEY_INTERVAL=1s
+    vault 4 --scheme 2+2
+    head -c 3M /dev/urandom >f/a
+    potluck put f/a a
+    lost=$(id_of 3)
+    potluck node vaults assign "$(potluck vault status | awk '$1 == "id" { print $2 }')" "$lost" --data node1
+    potluck node leave --data node4
+    # Its member is still there, and can recode.
+    eventually eval "ends 1 potluck node leave --dry-run --data node2 && says 'can follow a narrower scheme'"
+    stop 4
+    stop 3
+    eventually potluck node lost "$lost" --data node1
+    eventually potluck node leave --dry-run --data node2
+    potluck node leave --data node2
     stop 2
     potluck cat a | cmp - f/a
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
 use super::census::{Census, has, shards};
@@ -39,6 +40,12 @@ pub(crate) enum Handoff {
 /// The stripe keeps two shards to spare, or one if the ring has no more nodes.
 pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
     (scheme.n() > ring).then(|| ring.clamp(scheme.k() + 1, scheme.k() + 2))
+}
+
+/// Whether nobody can be asked to recode the stripes of the vault with this `tag`.
+pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
+    let mut vaults = table.vaults().map(|cert| cert.vault());
+    vaults.any(|vault| VaultTag::from(&vault) == tag && table.is_left_behind(&vault))
 }
 
 /// The result of a look.
@@ -144,6 +151,7 @@ impl Placement<'_> {
         // Each of these that is up has a shard that counts. An absent one without a shard gets it from repair.
         let is_saturated = others.len() == ring.iter().filter(|node| self.up.contains(node)).count();
         let enough = holders_to_forgo(facts.scheme, ring.len()).filter(|it| is_saturated && *it <= others.len());
+        let is_too_wide = || ring.len() <= facts.scheme.k() && is_left_behind(&self.at.view.table, self.census.vault);
         let handoff = |index| {
             if let Some(enough) = enough {
                 return Handoff::Forgo(others[..enough].to_vec());
@@ -162,10 +170,40 @@ impl Placement<'_> {
                     takers.retain(|node| !is_new(node));
                     Handoff::Cover { keeper, takers }
                 }
+                None if takers.is_empty() && is_too_wide() => self.double_up(&walk, index),
+                None if takers.is_empty() => self.beside_duplicate(&facts, index),
                 None => Handoff::Send(takers),
             }
         };
         self.mine().map(|index| (index, handoff(index))).collect()
+    }
+
+    /// Gives a shard to a node that counts for nothing so far, as others have the same shards. It keeps such a copy
+    /// while the home is full or new.
+    fn beside_duplicate(&self, facts: &StripeFacts<'_>, index: usize) -> Handoff {
+        let me = self.at.view.me;
+        let staying = BTreeSet::from_iter(facts.walk.iter().copied().filter(|it| *it != me && self.up.contains(it)));
+        let holders = BTreeMap::from_iter(plan::holders(&StripeFacts { up: &staying, ..*facts }));
+        match holders.iter().find(|(_, held)| **held == index) {
+            Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
+            _ => {
+                let idle = staying.iter().filter(|node| !holders.contains_key(node) && !has(facts.live, node, index));
+                Handoff::Send(idle.copied().filter(self.takers(Trust::Suspect)).collect())
+            }
+        }
+    }
+
+    /// Gives a shard to a node that has another of the stripe, so that the stripe stays readable on too few machines.
+    fn double_up(&self, walk: &[NodeId], index: usize) -> Handoff {
+        let live = &self.census.live;
+        let mut others =
+            Vec::from_iter(walk.iter().copied().filter(|it| *it != self.at.view.me && self.up.contains(it)));
+        if let Some(keeper) = others.iter().find(|node| has(live, node, index)) {
+            return Handoff::Forgo(vec![(*keeper, index)]);
+        }
+        others.retain(self.takers(Trust::Suspect));
+        others.sort_by_key(|node| (!self.at.view.is_vetted(node), live.get(node).map(BTreeSet::len)));
+        Handoff::Send(others)
     }
 
     /// The shards that may go when this node holds more than it offers.

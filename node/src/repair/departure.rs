@@ -1,6 +1,6 @@
 //! Empties a leaving node. Each shard goes to its home. If that is away, full or excluded, it goes to the next node
 //! without a shard of the stripe, so that one full disk cannot block the departure. A stripe that is wider than
-//! the remaining ring does without the shard.
+//! the remaining ring does without the shard. If it cannot, and its member has gone, a node takes a second shard.
 //!
 //! A node that calls itself a home keeps its copy. Any other holder might be leaving too, and hand its copy back. So
 //! the two sync their member tables before this node relies on it.

@@ -123,11 +123,9 @@ impl Club {
         }
     }
 
-    /// Whether what is stored fits on the machines of an `other` club. A stripe that is too wide for them drops shards.
+    /// Whether what is stored fits on the machines of an `other` club.
     fn fits_on(&self, other: &Self) -> bool {
-        let width = self.scheme().n().min(other.machines.len());
-        let stored = self.held() * width as f64 / self.scheme().n() as f64;
-        fits(other.capacities(), width, stored as u64)
+        fits(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
     }
 
     /// The bytes that a usual machine of this club gives.
@@ -234,44 +232,19 @@ impl Club {
         disks.usable(node) as f64 / disks.room().max(1) as f64
     }
 
-    /// The others take a machine's shards, as far as they have room and lack a shard of the same stripes.
+    /// The others take a machine's shards, unless each has a shard of every stripe already.
     fn remove(&mut self, node: &NodeId) -> f64 {
-        let most = self.one_shard_each.unwrap_or(self.held() / self.scheme().n() as f64);
         let Some(gone) = self.machines.remove(node) else { return 0.0 };
-        let held = (gone.held as f64).max(1.0);
-        let gains = |part: f64| {
-            self.ring().filter(|(_, machine)| !machine.is_full).map(move |(disk, machine)| {
-                let offered = disk.offered() as f64;
-                (disk.node, (most.min(offered) - machine.held as f64).clamp(0.0, part * offered))
-            })
-        };
-        let total = |part| gains(part).map(|(_, bytes)| bytes).sum::<f64>();
-        let part = largest(1.0, |part| total(part) <= gone.held as f64);
-        let moved = total(part);
-        let gains = Vec::from_iter(gains(part));
-        for (taker, bytes) in &gains {
-            self.machines.entry(*taker).and_modify(|it| it.held = it.held.saturating_add(*bytes as u64));
+        let others = self.machines.len() as u64;
+        if others >= self.scheme().n() as u64 {
+            self.machines
+                .values_mut()
+                .for_each(|machine| machine.held = machine.held.saturating_add(gone.held / others));
+            return gone.held as f64;
         }
-        let all = self.held() + held - moved;
-        for Draft { account, spread, .. } in &mut self.members {
-            // A machine that is off has shown no books.
-            let own = spread.remove(node).map_or(account.taken_bytes as f64 / all, |bytes| bytes as f64 / held);
-            account.taken_bytes = account.taken_bytes.saturating_sub((own * (held - moved)) as u64);
-            for (taker, bytes) in &gains {
-                let there = spread.entry(*taker).or_default();
-                *there = there.saturating_add((own * bytes) as u64);
-            }
+        for member in &mut self.members {
+            member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
         }
-        moved
+        0.0
     }
-}
-
-/// The largest number up to `most` that `fits`, or 0.
-fn largest(most: f64, fits: impl Fn(f64) -> bool) -> f64 {
-    let (mut low, mut high) = (if fits(most) { most } else { 0.0 }, most);
-    while high - low > most * 1e-6 {
-        let middle = f64::midpoint(low, high);
-        *if fits(middle) { &mut low } else { &mut high } = middle;
-    }
-    low
 }

@@ -357,11 +357,11 @@ fn an_upgraded_club_of_two_copies_keeps_its_shares_until_it_can_move_up() {
 #[test]
 fn a_preview_says_when_the_data_no_longer_fits() {
     let mut club = SignedClub::of(&[100; 5]).club();
-    club.machines.values_mut().for_each(|machine| machine.held = 75 * GB);
+    club.machines.values_mut().for_each(|machine| machine.held = 70 * GB);
     let less = |gigabytes| Change::Resize { node: node(4), capacity: gigabytes * GB };
     let overfills = |change| club.foresee(&[change]).overfills;
     assert_eq!([less(50), less(1), Change::Leave(node(4))].map(overfills), [false, false, false]);
-    club.machines.values_mut().for_each(|machine| machine.held = 85 * GB);
+    club.machines.values_mut().for_each(|machine| machine.held = 78 * GB);
     let overfills = |change| club.foresee(&[change]).overfills;
     assert_eq!([less(50), less(10), Change::Leave(node(4))].map(overfills), [false, true, true]);
 }
@@ -377,14 +377,11 @@ fn a_larger_disk_does_not_stand_against_the_scheme_that_it_allows() {
 }
 
 #[test]
-fn a_leaving_machines_shards_move_only_to_those_that_can_take_them() {
-    let signed = SignedClub::of(&[100; 5]);
-    // Each machine has 40 shards of a gigabyte, so 40 stripes are as wide as the club.
-    for (stripes, full, moved) in [(50, 0, 40), (50, 1, 30), (40, 0, 0)] {
-        let usual = StatusReply { used: 40 * GB, shards: 40, stripes_whole: stripes / 5, ..StatusReply::default() };
-        let reports = Vec::from_iter((0..5).map(|number| StatusReply { full: number < full, ..usual.clone() }));
-        let club = signed.club().with_reports(&signed.0, (0..5).map(node).zip(&reports));
-        assert_eq!(club.foresee(&[Change::Leave(node(4))]).moved_bytes, moved * GB);
+fn a_leaving_machines_shards_move_only_if_the_others_lack_a_shard_of_those_stripes() {
+    for (machines, moved) in [(5, 40), (4, 0)] {
+        let mut club = SignedClub::of(&vec![100; machines]).club();
+        club.machines.values_mut().for_each(|machine| machine.held = 40 * GB);
+        assert_eq!(club.foresee(&[Change::Leave(node(3))]).moved_bytes, moved * GB);
     }
 }
 

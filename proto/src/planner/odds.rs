@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Planner, fits, losses_survived};
+use super::{Planner, fits, for_shards, losses_survived};
 use crate::member::MemberTable;
 use crate::scheme::stripes_of_file;
 use crate::stripe::Scheme;
@@ -89,7 +89,7 @@ impl Planner {
 
     /// `stored` is the bytes of shards on all machines.
     pub(super) fn odds_after(&self, scheme: Scheme, work_ms: u64, stored: u64) -> Odds {
-        let without_largest = self.machines.iter().skip(1).map(|machine| machine.capacity);
+        let without_largest = self.machines.iter().skip(1).map(|machine| for_shards(machine.capacity));
         let has_free_machine = scheme.n() < self.not_tiny() && fits(without_largest, scheme.n(), stored);
         let replacement_ms = if has_free_machine { 0 } else { REPLACEMENT.as_millis() as u64 };
         let rebuild_ms = (WAIT_MS + replacement_ms).saturating_add(work_ms);

@@ -102,9 +102,16 @@ fn parts_of_stripes(disks: &[RingDisk], n: usize) -> Vec<f64> {
     parts(late).collect()
 }
 
-/// Whether so many `stored` bytes of shards fit on machines with these `offers`, if each stripe lies on `n` of them.
-pub(crate) fn fits(offers: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
-    room_for_shards(offers.into_iter().map(for_shards).collect(), n, n) >= stored
+/// Whether so many `stored` bytes of shards fit on machines that each `hold` so many, if each stripe has `n` shards.
+/// A stripe that is too wide for them does without some. A tenth stays free, for the backups that go on meanwhile.
+///
+/// The odds, a leave and a smaller offer all ask this of the machines that would remain.
+#[doc(hidden)]
+#[must_use]
+pub fn fits(hold: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
+    let hold = Vec::from_iter(hold);
+    let width = n.min(hold.len());
+    room_for_shards(hold, n, width) / 10 * 9 >= stored
 }
 
 /// The bytes of an offer that a node fills with shards.

@@ -106,7 +106,7 @@ fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
 fn the_odds_count_on_a_spare_machine_only_while_the_data_fits_there() {
     let waits = |sizes: &[u64], stored| disks(sizes).odds_after(of("2+2"), 0, stored * MB).replacement_ms > 0;
     assert!(!waits(&[60, 60, 60, 60, 10], 30) && waits(&[60, 60, 60, 60, 10], 96));
-    assert!(!waits(&[60; 5], 200) && waits(&[60; 5], 240));
+    assert!(!waits(&[60; 5], 190) && waits(&[60; 5], 200), "a tenth stays free");
 }
 
 #[test]

@@ -92,6 +92,15 @@ fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
 }
 
 #[test]
+fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
+    let (mut world, mut ledger) = stand_in();
+    [4, 7, 9].into_iter().for_each(|place| refuse(&world, place));
+    world.held.insert(6, 0);
+    let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
+    assert_eq!(handoff, Handoff::Send(vec![world.walk[6]]));
+}
+
+#[test]
 fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
     let (mut world, mut ledger) = stand_in();
     let keys = Vec::from_iter((0..=10).map(|seed| SecretKey::from_seed(&[seed; 32])));

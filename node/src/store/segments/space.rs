@@ -88,7 +88,7 @@ pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
 
 /// With less room than this, a store of `capacity` bytes is full. A node that reported room and then refused would be
 /// sent the same shard again and again.
-pub(crate) fn full_below(capacity: u64) -> u64 {
+fn full_below(capacity: u64) -> u64 {
     let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
     longest.min(capacity / 20)
 }
