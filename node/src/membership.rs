@@ -383,11 +383,25 @@ impl Membership {
         let mut with_record = self.table.lock().clone();
         with_record.add_record(record.clone());
         self.write(&mut writing, &with_record)?;
+        self.adopt(record);
+        Ok(())
+    }
+
+    /// Changes only what the record says of the room, without waiting for a disk that may be full to the last byte.
+    /// If the next start does not know that record, it outdoes it like a rival's.
+    pub(crate) fn renew_room(&self, capacity: u64, full: bool) {
+        let _turn = self.writing.lock();
+        let old = self.table.lock().record(&self.me).map(|old| MemberRecord::clone(old));
+        if let Some(old) = old.filter(|old| (old.capacity, old.full) != (capacity, full)) {
+            self.adopt(MemberRecord { generation: old.generation + 1, capacity, full, ..old }.sign(&self.key));
+        }
+    }
+
+    fn adopt(&self, record: SignedRecord) {
         self.change(|own| {
             *self.made.lock() = Some(record.clone());
             own.add_record(record)
         });
-        Ok(())
     }
 
     /// The last record that this process signed.

@@ -157,7 +157,11 @@ impl Core {
     pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
         // A rival's record is superseded elsewhere, at a limited rate.
         let is_due = self.record_is_stale()? && self.membership.rival().is_none();
-        if is_due { self.renew_record(Renewal::Change) } else { Ok(()) }
+        let renewed = if is_due { self.renew_record(Renewal::Change) } else { Ok(()) };
+        if renewed.is_err() {
+            self.membership.renew_room(self.capacity()?, self.store.full());
+        }
+        renewed
     }
 
     fn record_is_stale(&self) -> std::io::Result<bool> {

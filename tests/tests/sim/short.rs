@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_node::config::Settings;
+use potluck_node::store::segments::format::Kind;
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::StripeId;
@@ -405,5 +406,27 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
         let hours = told["hours"].as_array().unwrap();
         let received: u64 = hours.iter().map(|hour| hour["in_bytes"].as_u64().unwrap()).sum();
         assert!((30 * 35_000..10_000_000).contains(&received), "seed {}: {told:#}", seed());
+    });
+}
+
+#[test]
+fn a_node_says_that_it_is_full_also_if_it_cannot_write_that_down() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, _) = ready(network, 3).await;
+        let table = |cluster: &SimCluster| cluster.node(0).unwrap().core().membership.view().table.clone();
+        let is_full = |cluster: &SimCluster| table(cluster).record(&cluster.id(1)).unwrap().full;
+        cluster.fill(1);
+        let (store, key) = (cluster.store(1).clone(), table(&cluster).cluster().0);
+        let saved = store.kept(Kind::Member, key).unwrap();
+        assert!((0..10_000).any(|_| store.keep(Kind::Member, key, &saved).is_err()), "the last segment is used up");
+        cluster.until("it is known to be full", seconds(300), is_full).await.unwrap();
+
+        // Its next start knows nothing of that record.
+        drop(store);
+        cluster.kill(1).await;
+        cluster.disk(1).resize(1 << 30);
+        cluster.start(1).await.unwrap();
+        cluster.until("it has room again", seconds(300), |cluster| !is_full(cluster)).await.unwrap();
+        cluster.settled(seconds(300)).await.unwrap();
     });
 }
