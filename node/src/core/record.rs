@@ -68,7 +68,10 @@ impl Core {
     /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
     pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
         self.record.leaving.store(true, Ordering::Relaxed);
-        self.renew_course(Renewal::Change).await
+        self.renew_course(Renewal::Change).await?;
+        // It may now free what the others have freed while it was away. The next check for that could be hours off.
+        self.membership.view().table.vaults().for_each(|cert| self.sweeps.tell(cert.vault(), u64::MAX));
+        Ok(())
     }
 
     /// Calls the leave off: the node goes back on the ring. Returns false if it has left already.

@@ -106,6 +106,21 @@ impl Scene {
         sweep
     }
 
+    /// Lets a node hear 20 days late that the photos are pruned, and waits until the others have freed them.
+    async fn miss_prune(&mut self) -> usize {
+        let vault = self.laptop.vault_id();
+        let late = ALL.into_iter().find(|it| self.cluster.store(*it).owned(&vault) > PHOTOS / 2).unwrap();
+        let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != late));
+        remove(&self.laptop, "photos").await;
+        self.cluster.stop(late).await;
+        swept(&self.laptop, prune(&self.laptop).await, others.len()).await;
+        self.age(&others, 20).await;
+        self.cluster.start(late).await.unwrap();
+        self.wait(0).await;
+        self.wait(11).await;
+        late
+    }
+
     /// Reads the photos in a session that has nothing cached.
     pub(super) async fn is_whole_for(&mut self, owner: &Session) {
         let environment = self.cluster.device(3).unwrap().environment;
@@ -209,21 +224,23 @@ fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
 #[ignore = "slow"]
 fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
     play(async |mut scene| {
-        let vault = scene.laptop.vault_id();
-        let late = ALL.into_iter().find(|it| scene.cluster.store(*it).owned(&vault) > PHOTOS / 2).unwrap();
-        let others = Vec::from_iter(ALL.into_iter().filter(|it| *it != late));
-        remove(&scene.laptop, "photos").await;
-        scene.cluster.stop(late).await;
-        swept(&scene.laptop, prune(&scene.laptop).await, others.len()).await;
-        scene.age(&others, 20).await;
-        scene.cluster.start(late).await.unwrap();
-        scene.wait(0).await;
-        scene.wait(11).await;
+        let late = scene.miss_prune().await;
         assert!((PHOTOS / 2..PHOTOS).contains(&used(&scene.cluster)), "{}", used(&scene.cluster));
         let status = scene.cluster.node(late).unwrap().core().status();
         assert_eq!((status.stripes_at_risk, status.stripes_unreadable, status.stripes_degraded), (0, 0, 0));
         scene.wait(20).await;
         assert!(used(&scene.cluster) < PHOTOS / 4);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_has_heard_of_a_prune_late_leaves_without_waiting() {
+    play(async |mut scene| {
+        let late = scene.miss_prune().await;
+        let core = scene.cluster.node(late).unwrap().core().clone();
+        core.leave().await.unwrap();
+        scene.cluster.until("it has left", seconds(600), |_| core.left()).await.unwrap();
     });
 }
 
