@@ -142,7 +142,15 @@ impl Club {
         let disks = self.disks_for(decision);
         let room = disks.room() as f64;
         let active = || self.members.iter().filter(|member| member.is_active);
-        let taken = |member: &Draft| if self.has_books { member.account.taken_bytes as f64 } else { f64::INFINITY };
+        // Repair adds third copies without waiting for the votes. The rules count those as still to come.
+        let has_two_copies = self.decision.reserve == Reserve::ForThree;
+        let two_copies = |all: f64, most: Option<u64>| {
+            most.filter(|most| has_two_copies && *most > 0).map_or(all, |most| all.min(2.0 * most as f64))
+        };
+        let taken = |member: &Draft| match self.has_books {
+            true => two_copies(member.account.taken_bytes as f64, member.spread.values().copied().max()),
+            false => f64::INFINITY,
+        };
         let shares = disks.contributions().into_iter().map(|(zone, own)| {
             let accounts = active().filter(|member| member.has_share && member.zone.as_deref() == Some(zone));
             Stake { limit: disks.share(own, own.usable * self.merit(zone)), taken: accounts.map(taken).sum() }
@@ -150,7 +158,10 @@ impl Club {
         let quotas = active().filter_map(|member| {
             Some(Stake { limit: room.min(member.account.allowed_bytes? as f64), taken: taken(member) })
         });
-        let all = Stake { limit: SHARED * disks.part * room, taken: self.held() };
+        let all = Stake {
+            limit: SHARED * disks.part * room,
+            taken: two_copies(self.held(), self.machines.values().map(|machine| machine.held).max()),
+        };
         shares.chain(quotas).chain([all]).collect()
     }
 }

@@ -343,6 +343,33 @@ fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
 }
 
 #[test]
+fn third_copies_that_repair_has_made_before_the_vote_do_not_count_twice() {
+    for third in [0, 125, 250] {
+        let mut club = SignedClub::of(&[1500, 1500]).club();
+        club.members[0].account.taken_bytes = (500 + third) * GB;
+        club.members[0].spread = BTreeMap::from([(node(0), 250 * GB), (node(1), 250 * GB), (node(2), third * GB)]);
+        club.apply(&[Change::Join { zone: "new".into(), capacity: 400 * GB }]);
+        assert_eq!(club.decision, Decision { scheme: scheme("1+1"), reserve: Reserve::Kept }, "{third}");
+    }
+}
+
+#[test]
+fn an_evicted_machine_earns_nothing_beside_its_successor() {
+    let mut signed = SignedClub::of(&[100; 4]);
+    let mut record = MemberRecord::clone(signed.0.record(&node(3)).unwrap());
+    let earnable = |signed: &SignedClub| signed.club().disks().contributions()["3"].earnable;
+    let before = earnable(&signed);
+    signed.0.add_statement(Statement::issue(&key(99), node(3), Verdict::Evicted, 0));
+    assert!(earnable(&signed) > 0.0, "the share of a thief's victim falls slowly");
+    record.cert = MemberCert::issue(&key(99), node(4), "3", 0, 1);
+    signed.0.add_record(record.clone().sign(&key(4)));
+    assert_eq!(earnable(&signed), before);
+    (record.left, record.generation) = (true, record.generation + 1);
+    signed.0.add_record(record.sign(&key(4)));
+    assert!(!signed.club().disks().contributions().contains_key("3"), "nor once that has left");
+}
+
+#[test]
 fn an_upgraded_club_of_two_copies_keeps_its_shares_until_it_can_move_up() {
     let mut signed = SignedClub::of(&[1000; 4]);
     (0..4).for_each(|number| signed.cast(number, vote_for("1+1", Reserve::None)));

@@ -31,16 +31,25 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// All but the machines that have left, are leaving or were replaced.
+    /// All but the machines that have left, are leaving, or have a successor.
     pub(crate) fn all(table: &MemberTable) -> Vec<Self> {
-        let disk = |record: &SignedRecord| Self {
-            node: record.node(),
-            machine: Machine::of(table, record),
-            is_on_ring: table.standing(&record.node()) == Some(Standing::Member),
-        };
         let replaced = Vec::from_iter(table.replaced().map(|(node, _)| node));
-        let all = table.records().filter(|record| !record.left && !record.leaving).map(disk);
-        all.filter(|disk| disk.is_on_ring || !replaced.contains(&disk.node)).collect()
+        let has_successor = |record: &SignedRecord| {
+            let is_later = |other: &SignedRecord| {
+                other.cert.zone() == record.cert.zone() && other.cert.issued_ms > record.cert.issued_ms
+            };
+            let is_evicted = table.standing(&record.node()) == Some(Standing::Evicted);
+            replaced.contains(&record.node()) || (is_evicted && table.records().any(is_later))
+        };
+        let disk = |record: &SignedRecord| {
+            let is_on_ring = table.standing(&record.node()) == Some(Standing::Member);
+            (is_on_ring || !has_successor(record)).then(|| Self {
+                node: record.node(),
+                machine: Machine::of(table, record),
+                is_on_ring,
+            })
+        };
+        table.records().filter(|record| !record.left && !record.leaving).filter_map(disk).collect()
     }
 
     /// The bytes of shards that it could hold if the others matched it.
