@@ -32,14 +32,15 @@ impl Club {
         later.scheme() == self.scheme()
     }
 
-    /// The safest scheme that gives a vault's member room to grow.
+    /// The safest scheme that gives a vault's member room to grow. Giving up the second loss is never advised.
     #[must_use]
     pub fn roomier(&self, vault: &VaultId) -> Option<Scheme> {
         let at = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
         let taken = self.members[at].account.taken_bytes as f64;
         let wanted = GROWTH * taken.max(self.limits(self.decision)[at]);
         let dearer = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
-        self.choices().into_iter().rfind(|new| self.limits((*new).into())[at] >= wanted * dearer(*new))
+        let mut safe = self.choices().into_iter().filter(|new| new.m() >= self.scheme().m().min(2));
+        safe.rfind(|new| self.limits((*new).into())[at] >= wanted * dearer(*new))
     }
 
     /// Whether a larger disk would raise the share of a vault's member. It does not if the others cannot match it.

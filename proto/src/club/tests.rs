@@ -222,6 +222,17 @@ fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
 }
 
 #[test]
+fn no_advice_gives_up_the_second_loss_for_room() {
+    let mut club = SignedClub::of(&[100, 400, 400, 400]).club();
+    club.apply(&[Change::Choose(scheme("2+2"))]);
+    assert!(club.choices().contains(&scheme("1+1")), "a person can still choose it");
+    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 79 * GB);
+    assert_eq!(club.roomier(&vault(1)), Some(scheme("1+2")));
+    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 190 * GB);
+    assert_eq!(club.roomier(&vault(1)), None);
+}
+
+#[test]
 fn a_leave_names_the_way_in_and_the_inviter() {
     let mut club = SignedClub::of(&[100; 4]).club();
     club.machines.iter_mut().for_each(|(id, machine)| machine.is_hidden = *id != node(0));

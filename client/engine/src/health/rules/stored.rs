@@ -160,7 +160,8 @@ impl Status {
         let until_ms = self.guard.as_ref().and_then(|guard| guard.waiting_until_ms);
         let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
-        let ways = match has_share && self.outlook.is_limited_by_others {
+        let are_disks_full = self.room() != self.room_by_quota();
+        let ways = match has_share && (are_disks_full || self.outlook.is_limited_by_others) {
             true => "You can keep less, or have the members with the smallest disks give more.",
             false => "You can keep less, ask for a larger quota, or give more.",
         };
