@@ -69,6 +69,17 @@ pub fn points_of(capacity: u64) -> u64 {
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
 }
 
+/// The most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
+#[doc(hidden)]
+#[must_use]
+pub fn stripe_target() -> usize {
+    #[cfg(feature = "testing")]
+    if MODEL_SCALE.get() > 1 {
+        return 1 << 19;
+    }
+    crate::stripe::DATA_LIMIT
+}
+
 #[cfg(feature = "testing")]
 thread_local! {
     /// Each byte of a simulation on this thread stands for so many. Unscaled, all disks below 16 GiB weigh the same.

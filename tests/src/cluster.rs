@@ -286,6 +286,11 @@ impl SimCluster {
         self.slots[number].disk.fill();
     }
 
+    /// Lets other files leave a node so many bytes of its disk. With `None` they go again.
+    pub(crate) fn crowd_disk(&self, number: usize, left: Option<u64>) {
+        self.slots[number].disk.resize(left.unwrap_or(2 * CAPACITY));
+    }
+
     #[expect(clippy::too_many_arguments, reason = "each argument differs between starts")]
     async fn start_at(
         &self,

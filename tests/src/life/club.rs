@@ -1,14 +1,19 @@
 //! A club's life: from one member to eight and back to three, with locked members whose shares are half full.
 //!
-//! `changes` has what happens to the club, and `members` what each does at night and about its problems. Vaults run the
-//! real commands, and nodes get the calls that their commands send. The oracle has five rules:
+//! `changes` has what the members decide, `accidents` what befalls their machines, and `members` what each does at
+//! night and about its problems. Vaults run the real commands, and nodes get the calls that their commands send. The
+//! oracle has these rules:
 //!
 //! 1. A join stops nobody's backups, and leaves everybody a third of their room.
 //! 2. A holiday changes neither the scheme nor the others' room. After months away, a machine brings the scheme back.
-//! 3. After any other change, all backups go on within a day if the members do what their problems say.
-//! 4. The preview of a change has the right scheme, and each member's room within a tenth.
-//! 5. Nothing is lost.
+//! 3. An exit stops a backup only if its preview or a notice has said so.
+//! 4. After any change, all backups go on within a day if the members do what their problems say.
+//! 5. The preview of a change has the right scheme, and the room of each member who has served well within a twentieth.
+//! 6. A filled disk counts as smaller after hours, and its owner is told. It counts again once it is freed.
+//! 7. The words retire a dead machine and bring its successor. A stolen one is shown to those who can evict it.
+//! 8. Nothing is lost.
 
+mod accidents;
 mod changes;
 mod forecast;
 mod members;
@@ -138,10 +143,12 @@ impl ClubLife {
             return Ok(());
         }
         let at = self.rng.random_range(0..self.friends.len());
-        match self.rng.random_range(0..10) {
+        match self.rng.random_range(0..12) {
             0 | 1 if self.bears_a_loss().await? => self.die_and_replace(at).await,
             2 => self.resize(at).await,
             3..=5 if self.friends.len() > 2 && self.bears_a_loss().await? => self.go_away(at).await,
+            6 => self.fill_disk(at).await,
+            7 if self.friends.len() > 2 && self.bears_a_loss().await? => self.steal(at).await,
             _ => Ok(()),
         }
     }

@@ -1,16 +1,18 @@
-//! What happens to a club's machines and members.
+//! What a club's members decide: they join, give more or less, and go.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
-use potluck_proto::wire::{AdminReply, admin};
+use potluck_node::store::ShardState;
+use potluck_proto::club::Consequences;
+use potluck_proto::invite::Invitation;
+use potluck_proto::wire::{AdminReply, StatusReply, admin};
 use rand::RngExt;
 
 use super::forecast::Change;
 use super::{ClubLife, MB, MONTH};
 use crate::life::members::text;
-use crate::life::processes::field;
 
 impl ClubLife {
     pub(super) fn state_of(&self, machine: usize) -> admin::State {
@@ -33,7 +35,11 @@ impl ClubLife {
     }
 
     /// Returns the new machine, and the token that also admits a vault.
-    async fn bring_machine(&mut self, invite: admin::Invite, capacity: u64) -> anyhow::Result<(usize, String)> {
+    pub(super) async fn bring_machine(
+        &mut self,
+        invite: admin::Invite,
+        capacity: u64,
+    ) -> anyhow::Result<(usize, String)> {
         let invite = admin::Kind::Invite(admin::Invite { both: true, valid_for_s: 86_400, ..invite });
         let reply = match self.govern(invite.clone()).await {
             Err(why) if format!("{why:#}").contains("restore-key") => {
@@ -42,11 +48,15 @@ impl ClubLife {
             }
             reply => reply?,
         };
-        let machine = self.desk.cluster.admit_with(reply.token.parse()?, 0, None).await?;
+        Ok((self.start_machine(reply.token.parse()?, capacity).await?, reply.token))
+    }
+
+    pub(super) async fn start_machine(&mut self, token: Invitation, capacity: u64) -> anyhow::Result<usize> {
+        let machine = self.desk.cluster.admit_with(token, 0, None).await?;
         self.desk.cluster.offer(machine, capacity);
         self.desk.cluster.start(machine).await?;
         self.settle().await;
-        Ok((machine, reply.token))
+        Ok(machine)
     }
 
     /// As `potluck join --space` does.
@@ -67,7 +77,7 @@ impl ClubLife {
         self.give(at, 2 * self.friends[at].capacity).await
     }
 
-    fn tell(&mut self, what: String) {
+    pub(super) fn tell(&mut self, what: String) {
         self.report.chronicle.event(self.step, what);
     }
 
@@ -105,56 +115,9 @@ impl ClubLife {
         self.look_after_club().await
     }
 
-    fn of_present_members(&self, mut rooms: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
+    pub(super) fn of_present_members(&self, mut rooms: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
         rooms.retain(|name, _| self.friends.iter().any(|friend| friend.name == *name));
         rooms
-    }
-
-    /// A member's machine is off for a holiday, or for months.
-    pub(super) async fn go_away(&mut self, at: usize) -> anyhow::Result<()> {
-        let is_holiday = self.rng.random_ratio(2, 3);
-        let days = if is_holiday { self.rng.random_range(3..=21) } else { 2 * MONTH };
-        let machine = self.friends[at].machine;
-        let name = self.friends[at].name.clone();
-        self.tell(format!("{name} is away for {days} days"));
-        let scheme = self.scheme().await?;
-        let rooms_before = self.rooms().await?;
-        self.chosen = None;
-        self.desk.cluster.stop(machine).await;
-        self.pass_days(1).await;
-        self.settle().await;
-        self.pass_days(days - 1).await;
-        if is_holiday {
-            let meanwhile = self.scheme().await?;
-            if meanwhile.m() < scheme.m() {
-                self.fault("a holiday weakens the scheme", format!("{scheme} has become {meanwhile}"));
-            }
-            // Only those who invite are asked, and the founder does so for certain on its first machine.
-            if at > 0 && self.friends[0].machine == 0 && days != 7 {
-                let problems = field(&self.status(0).await?, "problems");
-                let is_asked = problems.as_array().into_iter().flatten().any(|problem| problem["kind"] == "absent");
-                if is_asked != (days > 7) {
-                    self.fault("the question about an absence is not on time", format!("{days} days: {problems}"));
-                }
-            }
-            let rooms = self.rooms().await?;
-            for (other, before) in self.of_present_members(rooms_before) {
-                if other != name && rooms[&other] < before / 100 * 95 {
-                    self.fault("a holiday cuts a room", format!("{other} has {} of {before}", rooms[&other]));
-                }
-            }
-        }
-        for why in self.night().await?.into_iter().filter(|_| is_holiday) {
-            self.fault("a holiday stops a backup", why);
-        }
-        self.desk.cluster.start(machine).await?;
-        self.settle().await;
-        self.pass_days(1).await;
-        let afterwards = self.scheme().await?;
-        if afterwards.m() < self.chosen.unwrap_or(scheme).m() {
-            self.fault("a scheme does not return with its machine", format!("{scheme} has become {afterwards}"));
-        }
-        self.night().await.map(drop)
     }
 
     async fn night_after_join(&mut self) -> anyhow::Result<()> {
@@ -174,25 +137,6 @@ impl ClubLife {
         self.night().await.map(drop)
     }
 
-    pub(super) async fn die_and_replace(&mut self, at: usize) -> anyhow::Result<()> {
-        let dead = self.friends[at].machine;
-        let capacity = self.friends[at].capacity;
-        let zone = self.friends[at].name.clone();
-        self.tell(format!("the machine of {zone} dies, and is replaced"));
-        self.desk.cluster.destroy(dead).await;
-        self.settle().await;
-        self.pass_days(1).await;
-        self.night().await?;
-        let forecast =
-            self.foresee(&[Change::Join { zone, capacity }, Change::Retire(self.desk.cluster.id(dead))]).await?;
-        let invite = admin::Invite { replaces: self.state_of(dead).node, ..Default::default() };
-        self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
-        self.pass_days(MONTH).await;
-        self.check_forecast(forecast).await?;
-        self.night().await?;
-        self.look_after_club().await
-    }
-
     /// A member switches its machine off for good, and tells nobody.
     pub(super) async fn vanish(&mut self, at: usize) -> anyhow::Result<()> {
         self.compare_files(at).await?;
@@ -204,8 +148,8 @@ impl ClubLife {
         self.night().await?;
         let forecast = self.foresee(&[Change::Retire(self.desk.cluster.id(friend.machine))]).await?;
         self.pass_days(MONTH).await;
-        self.check_forecast(forecast).await?;
-        self.after_departure().await
+        self.check_forecast(forecast.clone()).await?;
+        self.after_departure(&forecast).await
     }
 
     /// A member hands its machine's data over, and leaves its own backups behind.
@@ -219,6 +163,10 @@ impl ClubLife {
                 break;
             }
             tracing::info!(why);
+            let mut named = why.split('"').skip(1).step_by(2);
+            if named.any(|name| self.friends.iter().all(|friend| friend.name != name)) {
+                self.fault("a departed member's data blocks a leave", why.clone());
+            }
             ensure!(tries < 8, "no advice lets a member leave: {why}");
             self.report.remedies.insert("room-to-leave".into());
             // A share that is too small for a recode may be limited by the leaving member's own disk.
@@ -234,12 +182,29 @@ impl ClubLife {
         let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.core().left());
         if let Err(error) = cluster.until("the machine has left", Duration::from_secs(1800), has_left).await {
             let why = cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
-            bail!("{error}; it says {why:?}");
+            bail!("{error}; it says {why:?}{}", self.leftovers(machine));
         }
         cluster.stop(machine).await;
         self.pass_days(1).await;
-        self.check_forecast(forecast).await?;
-        self.after_departure().await
+        self.check_forecast(forecast.clone()).await?;
+        self.after_departure(&forecast).await
+    }
+
+    /// How full the nodes are, and where the shards of some stripes of this `machine` lie.
+    pub(super) fn leftovers(&self, machine: usize) -> String {
+        let cluster = &self.desk.cluster;
+        let own = cluster.store(machine);
+        let is_live = |stripe: &_| own.held(stripe).iter().any(|it| it.state == ShardState::Live);
+        let stripes = Vec::from_iter(own.stripes(None, usize::MAX).into_iter().filter(is_live).take(4));
+        let line = |node: &potluck_node::node::Node| {
+            let (status, store) = (node.core().status(), &node.core().store);
+            let held = Vec::from_iter(stripes.iter().map(|stripe| {
+                Vec::from_iter(store.held(stripe).iter().map(|it| (it.scheme.to_string(), it.len, it.index, it.state)))
+            }));
+            let StatusReply { zone, used, trash, capacity, full, suspect, .. } = status;
+            format!("\n    {zone}: {used} and {trash} of {capacity}, full: {full}, doubts {}, {held:?}", suspect.len())
+        };
+        cluster.running().map(line).collect()
     }
 
     /// Returns whether all have succeeded.
@@ -256,8 +221,18 @@ impl ClubLife {
         Ok(have_succeeded)
     }
 
-    async fn after_departure(&mut self) -> anyhow::Result<()> {
-        self.night().await?;
+    async fn after_departure(&mut self, forecast: &Consequences) -> anyhow::Result<()> {
+        let mut unwarned = Vec::new();
+        for at in 0..self.friends.len() {
+            let name = self.friends[at].name.clone();
+            let is_named = forecast.members.iter().any(|member| member.name == name && member.is_crowded_out);
+            if !(is_named || forecast.overfills || self.problem(at, &["room", "less-room"]).await?.is_some()) {
+                unwarned.push(format!("{name}:"));
+            }
+        }
+        for why in self.night().await?.into_iter().filter(|why| unwarned.iter().any(|name| why.starts_with(name))) {
+            self.fault("an exit stops a backup without a warning", why);
+        }
         self.look_after_club().await?;
         self.settle().await;
         let months = self.rng.random_range(1..=4);

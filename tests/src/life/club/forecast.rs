@@ -15,7 +15,7 @@ use super::{ClubLife, MONTH};
 use crate::life::processes::field;
 
 impl ClubLife {
-    fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
+    pub(super) fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
         let node = self.desk.cluster.node(self.friends[self.host()].machine).context("no machine runs")?;
         Ok(node.core().membership.view().table.clone())
     }
@@ -104,9 +104,11 @@ impl ClubLife {
         for member in forecast.members {
             let room = rooms.get(&member.name).copied().unwrap_or(0);
             self.report.rooms_compared += 1;
-            // A share moves from the one figure to the other day by day.
-            let foreseen = room.clamp(member.room.min(member.room_at_first), member.room.max(member.room_at_first));
-            if room.abs_diff(foreseen) > room / 10 {
+            let is_steady = self.friends.iter().any(|friend| friend.name == member.name && !friend.has_failed_club);
+            // The share of any other moves from the one figure to the other day by day.
+            let at_first = if is_steady { member.room } else { member.room_at_first };
+            let foreseen = room.clamp(member.room.min(at_first), member.room.max(at_first));
+            if room.abs_diff(foreseen) > room / if is_steady { 20 } else { 10 } {
                 self.fault("a forecast has the wrong room", format!("{room} after {member:?}"));
                 self.survey().await?;
             }

@@ -34,6 +34,8 @@ pub(super) struct Friend {
     /// Bytes of files: those that it has, and those that it has uploaded again.
     pub(super) bytes: u64,
     pub(super) recoded: u64,
+    /// Its machine has been away or full, so its share may be on its way to another figure.
+    pub(super) has_failed_club: bool,
 }
 
 impl ClubLife {
@@ -43,8 +45,8 @@ impl ClubLife {
         fs::create_dir(&files)?;
         fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
         let computer = self.desk.computer();
-        let friend = Friend { name: name.into(), machine, capacity, computer, sheet, files, bytes: 0, recoded: 0 };
-        self.friends.push(friend);
+        let (name, bytes, recoded, has_failed_club) = (name.into(), 0, 0, false);
+        self.friends.push(Friend { name, machine, capacity, computer, sheet, files, bytes, recoded, has_failed_club });
         Ok(())
     }
 
@@ -66,6 +68,12 @@ impl ClubLife {
             self.fault("data is lost", safety.to_string());
         }
         Ok(status)
+    }
+
+    /// A member's first problem of one of these kinds.
+    pub(super) async fn problem(&mut self, at: usize, kinds: &[&str]) -> anyhow::Result<Option<Value>> {
+        let problems = field(&self.status(at).await?, "problems");
+        Ok(problems.as_array().into_iter().flatten().find(|it| kinds.iter().any(|kind| it["kind"] == *kind)).cloned())
     }
 
     /// Whether `status` says that a machine may fail.

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
+use potluck_proto::ring::stripe_target;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
 use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -658,7 +659,7 @@ impl Upload {
 
 /// Data bytes at which a stripe is closed. Schemes with much parity close early to bound memory.
 pub(super) fn full_at(scheme: Scheme) -> usize {
-    let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, DATA_LIMIT);
+    let most = (CODED_LIMIT / scheme.n() * scheme.k()).clamp(1 << 18, stripe_target());
     // A length that needs no padding.
     most - most % (most.next_power_of_two() / 16)
 }

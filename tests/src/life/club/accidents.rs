@@ -1,0 +1,209 @@
+//! What befalls a member's machine: it is away, its disk fills, it dies, or it is stolen.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use potluck::vault::sheet::RecoverySheet;
+use potluck_proto::invite::Invitation;
+use potluck_proto::member::{Fate, Standing};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::admin;
+use rand::RngExt;
+
+use super::forecast::Change;
+use super::{ClubLife, MONTH};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+impl ClubLife {
+    /// A member's machine is off for a holiday, or for months.
+    pub(super) async fn go_away(&mut self, at: usize) -> anyhow::Result<()> {
+        let is_holiday = self.rng.random_ratio(2, 3);
+        let days = if is_holiday { self.rng.random_range(3..=21) } else { 2 * MONTH };
+        let machine = self.friends[at].machine;
+        let name = self.friends[at].name.clone();
+        self.tell(format!("{name} is away for {days} days"));
+        let scheme = self.scheme().await?;
+        let rooms_before = self.rooms().await?;
+        self.chosen = None;
+        self.friends[at].has_failed_club = true;
+        self.desk.cluster.stop(machine).await;
+        self.pass_days(1).await;
+        self.settle().await;
+        self.pass_days(days - 1).await;
+        if is_holiday {
+            let meanwhile = self.scheme().await?;
+            if meanwhile.m() < scheme.m() {
+                self.fault("a holiday weakens the scheme", format!("{scheme} has become {meanwhile}"));
+            }
+            // Only those who invite are asked, and the founder does so for certain on its first machine.
+            if at > 0 && self.friends[0].machine == 0 && days != 7 {
+                let is_asked = self.problem(0, &["absent"]).await?.is_some();
+                if is_asked != (days > 7) {
+                    self.fault("the question about an absence is not on time", format!("{days} days"));
+                }
+            }
+            let rooms = self.rooms().await?;
+            for (other, before) in self.of_present_members(rooms_before) {
+                if other != name && rooms[&other] < before / 100 * 95 {
+                    self.fault("a holiday cuts a room", format!("{other} has {} of {before}", rooms[&other]));
+                }
+            }
+        }
+        for why in self.night().await?.into_iter().filter(|_| is_holiday) {
+            self.fault("a holiday stops a backup", format!("{why}{}", self.leftovers(machine)));
+        }
+        self.desk.cluster.start(machine).await?;
+        self.settle().await;
+        self.pass_days(1).await;
+        self.check_scheme_is_kept(scheme, "a scheme does not return with its machine").await?;
+        self.night().await.map(drop)
+    }
+
+    /// Other files take a part of a member's disk for some days. That may leave the node not a single byte.
+    pub(super) async fn fill_disk(&mut self, at: usize) -> anyhow::Result<()> {
+        let (machine, offered) = (self.friends[at].machine, self.friends[at].capacity);
+        self.tell(format!("the disk of {} fills", self.friends[at].name));
+        let scheme = self.scheme().await?;
+        self.friends[at].has_failed_club = true;
+        self.chosen = None;
+        self.desk.cluster.crowd_disk(machine, Some(offered / 4 * 3));
+        self.settle().await;
+        if self.announced_after(HOUR, machine).await? != offered {
+            self.fault("a disk that was full for an hour moves shards", String::new());
+        }
+        // What the node holds already counts, so a disk may be large enough all the same.
+        let shortage = |life: &Self| life.desk.cluster.node(machine).and_then(|node| node.core().status().disk_holds);
+        let was_short = shortage(self).is_some();
+        let announced = self.announced_after(4 * HOUR, machine).await?;
+        if let Some(holds) = shortage(self).filter(|_| was_short) {
+            let is_told = self.problem(at, &["node-space"]).await?.is_some();
+            if announced == offered || !is_told {
+                self.fault(
+                    "a filled disk counts in full, or is not told",
+                    format!("{announced} on {holds}; {is_told}"),
+                );
+            }
+        }
+        self.pass_days(2).await;
+        self.desk.cluster.crowd_disk(machine, None);
+        if self.announced_after(HOUR, machine).await? != offered {
+            self.fault("a freed disk does not count again", String::new());
+        }
+        self.pass_days(1).await;
+        self.check_scheme_is_kept(scheme, "a filled disk weakens the scheme").await?;
+        self.night().await.map(drop)
+    }
+
+    /// The capacity in a machine's record after so much time.
+    async fn announced_after(&mut self, time: Duration, machine: usize) -> anyhow::Result<u64> {
+        self.desk.sleep(time).await;
+        tokio::time::sleep(Duration::from_secs(65)).await;
+        self.settle().await;
+        Ok(self.table()?.record(&self.desk.cluster.id(machine)).context("no record")?.capacity)
+    }
+
+    async fn check_scheme_is_kept(&mut self, before: Scheme, fault: &'static str) -> anyhow::Result<()> {
+        let now = self.scheme().await?;
+        if now.m() < self.chosen.unwrap_or(before).m() {
+            self.fault(fault, format!("{before} has become {now}"));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn die_and_replace(&mut self, at: usize) -> anyhow::Result<()> {
+        let (dead, capacity) = (self.friends[at].machine, self.friends[at].capacity);
+        let zone = self.friends[at].name.clone();
+        let has_words = self.rng.random();
+        self.tell(format!("the machine of {zone} dies, and is replaced{}", if has_words { " by words" } else { "" }));
+        self.friends[at].has_failed_club = true;
+        self.desk.cluster.destroy(dead).await;
+        self.settle().await;
+        self.pass_days(1).await;
+        self.night().await?;
+        let node = self.desk.cluster.id(dead);
+        let forecast = self.foresee(&[Change::Join { zone, capacity }, Change::Retire(node)]).await?;
+        if !(has_words && self.succeed(at, Fate::Lost).await?) {
+            if has_words && self.table()?.standing(&node) != Some(Standing::Lost) {
+                self.fault("the words do not retire a dead machine", String::new());
+            }
+            let invite = admin::Invite { replaces: self.state_of(dead).node, ..Default::default() };
+            self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
+        }
+        self.pass_days(MONTH).await;
+        self.check_forecast(forecast).await?;
+        self.night().await?;
+        self.look_after_club().await
+    }
+
+    /// A thief has a member's machine, and keeps it running.
+    pub(super) async fn steal(&mut self, at: usize) -> anyhow::Result<()> {
+        let (stolen, capacity) = (self.friends[at].machine, self.friends[at].capacity);
+        let (zone, node) = (self.friends[at].name.clone(), self.desk.cluster.id(stolen));
+        self.tell(format!("the machine of {zone} is stolen"));
+        self.friends[at].has_failed_club = true;
+        let forecast = self.foresee(&[Change::Join { zone: zone.clone(), capacity }, Change::Retire(node)]).await?;
+        let has_successor = self.succeed(at, Fate::Stolen).await?;
+        for told in [at].into_iter().chain(self.inviter()?) {
+            let step = self.problem(told, &["stolen"]).await?.map(|problem| problem["remedy"]["line"].clone());
+            if step != Some(format!("potluck node evict {}", node.short()).into()) {
+                self.fault("a stolen machine is not told of", format!("{step:?}"));
+            }
+        }
+        // The club's key is used on an honest machine.
+        let honest = self.friends.iter().map(|friend| friend.machine).find(|machine| *machine != stolen);
+        let (honest, evict) = (honest.context("no other machine")?, admin::Kind::Evict(self.state_of(stolen)));
+        self.desk.cluster.operate_with_paper(honest, 0, evict).await?;
+        self.desk.cluster.destroy(stolen).await;
+        self.settle().await;
+        if !has_successor {
+            let invite = admin::Invite { zone, ..Default::default() };
+            self.friends[at].machine = self.bring_machine(invite, capacity).await?.0;
+        }
+        self.pass_days(MONTH).await;
+        if let Some(problem) = self.problem(at, &["stolen"]).await? {
+            self.fault("an eviction does not end the problem", problem.to_string());
+        }
+        self.check_forecast(forecast).await?;
+        self.night().await?;
+        self.look_after_club().await
+    }
+
+    /// A member whose machine runs, may invite, and is not stolen.
+    fn inviter(&self) -> anyhow::Result<Option<usize>> {
+        let (cluster, table) = (&self.desk.cluster, self.table()?);
+        Ok(self.friends.iter().position(|friend| {
+            let node = cluster.id(friend.machine);
+            cluster.node(friend.machine).is_some() && table.mandate(&node).is_some() && !table.is_stolen(&node)
+        }))
+    }
+
+    /// Does for the member's machine what a recovery does. Returns whether it has a successor.
+    async fn succeed(&mut self, at: usize, fate: Fate) -> anyhow::Result<bool> {
+        let former = self.desk.cluster.id(self.friends[at].machine);
+        let sheet: RecoverySheet = std::fs::read_to_string(&self.friends[at].sheet)?.parse()?;
+        self.seat(at);
+        let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
+        let session = potluck::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
+        session.unlock(sheet.secret)?;
+        anyhow::ensure!(session.report_machine(former, fate).await?, "there is nothing to report");
+        self.settle().await;
+        let is_first_loss = self.table()?.records().filter(|it| it.cert.zone() == self.friends[at].name).count() == 1;
+        let token = session.invite_successor().await;
+        match &token {
+            Ok(token) => {
+                self.friends[at].machine =
+                    self.start_machine(Invitation::Short(token.clone()), self.friends[at].capacity).await?;
+                session.come_back(&environment(), token.clone()).await?;
+                self.report.remedies.insert("succeed".into());
+            }
+            Err(why) if is_first_loss && self.inviter()?.is_some() => {
+                self.fault("the words bring no successor", why.to_string());
+            }
+            Err(_) => {}
+        }
+        session.close().await;
+        sockets.close();
+        Ok(token.is_ok())
+    }
+}
