@@ -1,4 +1,4 @@
-//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/club.md.
+//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/shares.md.
 //!
 //! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that stops
 //! nobody's backups (`moves`). A preview applies the same functions to the changed club (`change`), and `advice` has

@@ -1,6 +1,6 @@
 //! Proposes schemes from the machines' capacities, zones and uptime. The module `club` decides which is in force.
 //!
-//! It goes by what machines offer, not by what is free. client/manual/advanced/schemes.md has its results.
+//! It goes by what machines offer, not by what is free. client/manual/every-day/shares.md has its results.
 
 mod goal;
 mod odds;
