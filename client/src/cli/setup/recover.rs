@@ -36,6 +36,7 @@ const TICK: Duration = Duration::from_millis(250);
 #[command(
     after_help = "Nothing on this computer is overwritten. The agent brings the files back, also after Ctrl-C or a \
 restart, and backs up once they are here. Run this again to see how far it is.\n\
+If the lost computer gave space, the club is told, and this one gives as much in its place.\n\
 With --from DIR, a copy gives all that it has. With --words FILE as well, it needs no club."
 )]
 pub(crate) struct Recover {
