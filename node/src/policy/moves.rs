@@ -113,8 +113,10 @@ impl Placement<'_> {
         let is_vetting = concerned.any(|node| *node != at.view.me && !at.view.is_vetted(node));
         // Repair would only bring another shard here, and the trash would take the room for that.
         let is_needed = up.len() <= census.scheme.n() && self.mine().count() == 1;
+        // A founder's first backups will be recoded. On a friend's smaller disk they would use up the founder's share.
+        let awaits_recode = census.scheme.m() == 0 && at.view.table.has_shares() && at.view.club().scheme().m() > 0;
         let can_go = surplus.iter().filter(|(index, what)| match what {
-            Surplus::Send { .. } if is_needed => false,
+            Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
             // Repair has a home revive what is in its trash, which moves nothing.
             Surplus::Send { home } => !has(&census.trash, home, *index) && self.takers(Trust::Full)(home),
             Surplus::Hand { .. } if is_vetting => false,

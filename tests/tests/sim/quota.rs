@@ -212,3 +212,24 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
         assert!(used.abs_diff(before) < before / 10, "seed {}: {before} bytes have become {used}", seed());
     });
 }
+
+#[test]
+fn a_founders_backups_without_parity_take_no_room_on_the_first_friends_disk() {
+    sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
+        let mut sim = SimCluster::found(network, seed(), quick()).await.unwrap();
+        let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
+        sim.give_share(writer.device.vault(), 0).await.unwrap();
+        for _ in 0..24 {
+            writer.put(Scheme::new(1, 0).unwrap(), 1000).await.unwrap();
+        }
+        sim.grow(2, 2).await.unwrap();
+        tokio::time::sleep(seconds(300)).await;
+        assert_eq!(sim.store(1).usage().shards, 0);
+        writer.read_all().await.unwrap();
+
+        sim.operate(wire::admin::Kind::Shares(wire::admin::Shares { on: false })).await.unwrap();
+        sim.stop(0).await;
+        sim.start(0).await.unwrap();
+        sim.until("without shares they move", seconds(600), |sim| sim.store(1).usage().shards > 0).await.unwrap();
+    });
+}
