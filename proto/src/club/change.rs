@@ -32,6 +32,10 @@ pub enum Change {
 pub struct Consequences {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
+    /// The scheme that follows by itself if somewhat less is stored than the books say. They are no more than an
+    /// estimate while a machine is silent, or while the others keep their copies of a new machine's shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later_scheme: Option<String>,
     /// How many machines new data may lose.
     pub losses: usize,
     /// The same before the change.
@@ -113,6 +117,7 @@ impl Club {
         }
         Consequences {
             scheme: after.scheme().to_string(),
+            later_scheme: after.scheme_with_less_data().map(|scheme| scheme.to_string()),
             losses: after.scheme().m(),
             losses_before: self.scheme().m(),
             members,
@@ -121,6 +126,17 @@ impl Club {
             loses_way_in: self.has_way_in() && !after.has_way_in(),
             loses_inviter: self.inviters().next().is_some() && after.inviters().next().is_none(),
         }
+    }
+
+    /// The first move that the club makes while its data shrinks to about half.
+    fn scheme_with_less_data(&self) -> Option<Scheme> {
+        let mut club = self.has_better_scheme().then(|| self.clone())?;
+        (0..5).find_map(|_| {
+            club.members.iter_mut().for_each(|member| member.account.taken_bytes -= member.account.taken_bytes / 8);
+            club.machines.values_mut().for_each(|machine| machine.held -= machine.held / 8);
+            club.move_if_harmless();
+            Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
+        })
     }
 
     /// Whether what is stored fits on the machines of an `other` club.

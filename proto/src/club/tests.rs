@@ -437,3 +437,15 @@ fn a_member_without_a_machine_is_shown_no_room() {
     let words = SignedClub::of(&[100; 2]).club().foresee(&[Change::Retire(node(0))]).to_string();
     assert!(words.contains("\"0\" gives no space") && words.contains("\"1\" has room"), "{words}");
 }
+
+#[test]
+fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
+    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
+    let mut foresee = |gigabytes| {
+        club.members[0].account.taken_bytes = gigabytes * GB;
+        let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
+        (after.scheme, after.later_scheme)
+    };
+    assert_eq!(foresee(100), ("2+2".into(), None));
+    assert_eq!(foresee(150), ("1+2".into(), Some("2+2".into())));
+}

@@ -40,6 +40,9 @@ impl fmt::Display for Consequences {
                 write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
             }
         }
+        if let Some(later) = &self.later_scheme {
+            write!(f, "\n  If the members come to store less, the club moves on to {later} by itself.")?;
+        }
         let mut members = Vec::from_iter(&self.members);
         members.sort_by_key(|member| !member.is_crowded_out);
         for member in members.iter().take(LISTED) {

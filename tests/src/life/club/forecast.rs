@@ -96,6 +96,10 @@ impl ClubLife {
             .get_mut(&self.step)
             .into_iter()
             .for_each(|change| *change += &format!(": {scheme}"));
+        if forecast.later_scheme == Some(scheme.to_string()) {
+            // The preview has no rooms for that one.
+            return Ok(rooms);
+        }
         if scheme.to_string() != forecast.scheme {
             let due = self.foresee(&[]).await?.scheme;
             self.fault("a forecast has the wrong scheme", format!("{} for {scheme}; {due} is due", forecast.scheme));

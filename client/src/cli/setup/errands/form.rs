@@ -92,6 +92,8 @@ impl Form {
             0 => "New backups will have no spare copy.".into(),
             _ => format!("New backups will survive the loss of {}{change}.", human::count(*losses as u64, "machine")),
         });
+        let later = consequences.later_scheme.as_ref();
+        self = self.say_all(later.map(|later| format!("If less is stored, the club moves on to the scheme {later}.")));
         for member in members {
             let name = human::name(member.name.as_bytes());
             self = match member.gives_nothing {
@@ -106,6 +108,7 @@ impl Form {
             .say_all(
                 (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
             )
+            .warn_if(consequences.overfills, "What is stored no longer fits on the disks with all its spare pieces.")
             .warn_if(consequences.loses_way_in, "No machine can be reached from outside any more.")
             .warn_if(consequences.loses_inviter, "Nobody can invite any more, until a member takes the club over.")
     }
