@@ -42,15 +42,18 @@ pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ 
 
 impl SchemeVote {
     /// What this vote means on a `ring` with so many `vetted` machines. A scheme returns with its ring, unless it is
-    /// weaker on those. A thief could make a machine up that looks like a lost one.
+    /// weaker on those. A thief could make a machine up that looks like a lost one. So it may have to wait, as the
+    /// former decision for the present ring.
     pub(super) fn on_ring(self, ring: u64, vetted: usize) -> Self {
-        if self.present.ring == ring {
-            return self;
-        }
         let losses = |held: &RingDecision| losses_survived(held.decision.scheme, vetted);
-        let returning = self.former.filter(|former| former.ring == ring && losses(former) >= losses(&self.present));
-        let decision = returning.unwrap_or(self.present).decision;
-        Self { present: RingDecision { decision, ring }, former: Some(self.present), choice: self.choice }
+        let before = if self.present.ring == ring { None } else { Some(self.present) };
+        let staying = RingDecision { ring, ..self.present };
+        let (present, former) = match self.former.filter(|former| former.ring == ring) {
+            Some(former) if losses(&former) >= losses(&self.present) => (former, before),
+            Some(former) if former.decision.scheme.m() >= self.present.decision.scheme.m() => (staying, Some(former)),
+            _ => (staying, before.or(self.former)),
+        };
+        Self { present, former, choice: self.choice }
     }
 }
 
@@ -142,10 +145,11 @@ impl Club {
             let reserve = if record.fill < TOO_FULL_FOR_THREE { Reserve::ForThree } else { Reserve::ForTwo };
             decision.reserve = if awaits { reserve } else { Reserve::None };
         }
+        let has_moved = earlier.is_some_and(|vote| vote.present.decision.scheme != decision.scheme);
         Some(SchemeVote {
             present: RingDecision { decision, ring: self.ring_hash },
             // Each node goes by its own memory. In the median vote, one stolen node could make a past up.
-            former: earlier.and_then(|vote| vote.former),
+            former: earlier.and_then(|vote| vote.former).filter(|former| former.ring != self.ring_hash || !has_moved),
             choice: self.choice.map_or(0, |choice| choice.number),
         })
     }

@@ -293,12 +293,15 @@ fn a_chosen_scheme_returns_after_two_machines_were_lost() {
 }
 
 #[test]
-fn a_wider_scheme_does_not_return_with_a_machine_that_is_not_vetted() {
+fn a_wider_scheme_returns_only_once_its_machines_are_vetted() {
     let mut signed = SignedClub::of(&[100; 4]);
     let wide = signed.club().ring_hash;
     signed.lose(3);
     let vote = record::vote_of(&signed.0, &node(0)).unwrap();
     assert_eq!([3, 4].map(|vetted| vote.on_ring(wide, vetted).present.decision.scheme), ["1+2", "2+2"].map(scheme));
+    let waiting = vote.on_ring(wide, 3);
+    assert_eq!(waiting.on_ring(wide, 3), waiting);
+    assert_eq!(waiting.on_ring(wide, 4).present.decision.scheme, scheme("2+2"));
 }
 
 #[test]
