@@ -81,7 +81,7 @@ impl ProblemKind {
             Self::Absent => ["A machine has been off for long. Is it gone for good?", "Ask its owner first."],
             Self::LessRoom => ["Your room has become smaller.", "All that is stored stays."],
             Self::Spaceless => ["You give no space any more, so your share runs out.",
-                "Ask for a new invitation under your name."],
+                "Switch your machine on, or ask for a new invitation under your name."],
             Self::Unrepaired => ["The club has too few machines to replace a lost one.", "Invite a friend."],
             Self::Inviter => ["Nobody in the club can invite.", "The member with the founder's paper can take over."],
             Self::Scheme => ["The club's data could survive more losses.",

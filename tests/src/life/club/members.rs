@@ -127,13 +127,17 @@ impl ClubLife {
                 let Some(why) = self.back_up(at).await? else { break };
                 stopped.extend((remedies == 0).then(|| why.clone()));
                 let problems = field(&self.status(at).await?, "problems");
+                let has = |kind: &str| problems.as_array().into_iter().flatten().any(|it| it["kind"] == kind);
+                // The remedy is to switch the machine on, which ends an absence.
+                if has("spaceless") && self.desk.cluster.node(self.friends[at].machine).is_none() {
+                    break;
+                }
                 if remedies == REMEDIES {
                     self.fault("a backup does not go on within a day", format!("{why} {problems}"));
                     break;
                 }
                 // Retiring a machine outdates the advice on room.
-                let lacks_quorum = problems.as_array().into_iter().flatten().any(|it| it["kind"] == "quorum");
-                self.follow(at, &problems, &[if lacks_quorum { "quorum" } else { "room" }]).await?;
+                self.follow(at, &problems, &[if has("quorum") { "quorum" } else { "room" }]).await?;
             }
         }
         Ok(stopped)

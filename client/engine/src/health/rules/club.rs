@@ -140,7 +140,7 @@ pub(super) fn room_loss(facts: &Status, list: &mut ProblemList<'_>) {
 pub(super) fn members(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.outlook.gives_nothing && !facts.scheduled.is_empty() {
         list.add(ProblemKind::Spaceless, "no machine of yours gives space any more, so your share runs out")
-            .advise("Ask for an invitation under your name.")
+            .advise("If your machine is only off, switch it on. Otherwise ask for an invitation under your name.")
             .offer(Remedy::JoinAgain);
     }
     for member in &facts.outlook.departed {
