@@ -154,7 +154,11 @@ impl Session {
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
         let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());
         let lasting = if is_charged_twice { self.lasting_share(&nodes) } else { u64::MAX };
-        let quota = quota.map(|quota| Quota { limit: quota.limit.min(lasting), ..quota });
+        // Stripes from a club of two name a third copy. Repair adds that once a third machine has joined.
+        let has_newcomer = table.members().any(|record| !self.cluster().members().is_vetted(&record.node()));
+        let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
+        let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
+        let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
         let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
         let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
         let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
