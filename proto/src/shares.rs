@@ -141,7 +141,10 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
         if let Some(share) = claim.share {
             let borrowing = (claim.charged + to_half).min(claim.charged.max(share) + unlent);
             account.share_bytes = Some(share as u64);
-            account.allowed_bytes = Some((share.max(borrowing) + (taken - claim.charged)) as u64);
+            // What silent nodes hold is a guess. Narrower stripes lie less on small machines, so it may be too high.
+            let guessed = draft.spread.values().fold(account.taken_bytes, |left, told| left.saturating_sub(*told));
+            let allowed = share.max(borrowing) + (taken - claim.charged) + guessed as f64 / 2.0;
+            account.allowed_bytes = Some(allowed as u64);
         }
         let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / draft.daily);
         let is_near = |days: &f64| draft.daily > 0.0 && (0.0..WARNING_DAYS).contains(days);

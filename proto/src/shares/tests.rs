@@ -182,3 +182,17 @@ fn a_newcomer_keeps_its_credit_among_members_who_have_earned_all() {
     (0..3).for_each(|member| club.say(3, member, 100 * GB));
     assert!(club.share(3).abs_diff(promised) < GB / 100);
 }
+
+#[test]
+fn a_guess_about_an_absent_machine_uses_up_no_share() {
+    let mut club = Club::new(&[100 * GB; 4]);
+    [0, 2, 3].into_iter().for_each(|member| club.take(member, 70 * GB, 0));
+    for (books, gigabytes) in club.books.iter_mut().zip([21, 21, 21, 14]) {
+        books.taken.push(Taken { vault: long_mark(&vault(1)), bytes: gigabytes * GB, daily: 0 });
+    }
+    for _absent in 0..2 {
+        let account = club.account(1);
+        assert!(Some(account.taken_bytes) < account.allowed_bytes, "{account:?}");
+        club.books.pop();
+    }
+}

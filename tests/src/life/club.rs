@@ -9,7 +9,7 @@
 //! 3. An exit stops a backup only if its preview or a notice has said so.
 //! 4. After any change, all backups go on within a day if the members do what their problems say. A member whose
 //!    machine stays off for months is told that the share runs out.
-//! 5. The preview of a change names the right scheme, and the room of each member who has served well within a twentieth.
+//! 5. A preview names the right scheme, and the room of each member who has served well within a twentieth.
 //! 6. A filled disk counts as smaller after hours, and its owner is told. It counts again once it is freed.
 //! 7. The words retire a dead machine and bring its successor. A stolen one is shown to those who can evict it.
 //! 8. Nothing is lost.

@@ -180,9 +180,10 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
             }
         };
         assert!(refusal.contains("used up its share"), "seed {}: {refusal}", seed());
-        // Half of the room is lent. The manual allows the reserve beyond that, and the puts of ten seconds.
+        // Half of the room is lent. The manual allows the reserve beyond that, the puts of ten seconds, and half of
+        // what the absent node is guessed to hold.
         let half = Disks::of(&sim.node(1).unwrap().core().membership.view().table, scheme).usable(&sim.id(1)) / 2;
-        let (owned, most) = (sim.store(1).owned(&vault), half + (32 << 20) + 4 * LEN as u64);
+        let (owned, most) = (sim.store(1).owned(&vault), half + half / 5 + (32 << 20) + 4 * LEN as u64);
         assert!((half..most).contains(&owned), "seed {}: {owned} bytes, not {half} to {most}", seed());
         store(&other, &BTreeMap::from([("photo", noise(1, LEN))])).await;
 
