@@ -62,6 +62,7 @@ async fn follow(core: &Core) {
             match with_books(core, &view).await {
                 Some(informed) => {
                     club = informed;
+                    tracing::trace!(?club, "a better scheme is weighed");
                     refused = (!club.move_if_harmless()).then(|| (view.clone(), Instant::now()));
                 }
                 None => {
