@@ -14,9 +14,10 @@ pub use messages::{
     GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
     HoldingsReply, Introduce, Introduced, Knock, Knocked, LastBackup, LastBackups, LastBackupsReply, Loss, Margin,
     Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
-    PutShardReply, Ranges, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short,
-    Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus, Succeed, Summon, Summoned, Table,
-    VaultBytes, VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach, reply, request, short,
+    PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed, ReplicaList, Reply,
+    Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus,
+    Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach,
+    reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.
@@ -62,7 +63,8 @@ mod tests {
 
     #[test]
     fn the_messages_are_those_of_the_schema() {
-        let schema = blake3::hash(include_bytes!("../wire/potluck.proto"));
+        let files = [&include_bytes!("../wire/potluck.proto")[..], include_bytes!("../wire/admin.proto")];
+        let schema = blake3::hash(&files.concat());
         let line = format!("//! Schema: {schema}\n");
         let told = "the schema has changed: run `cargo run --manifest-path proto/wire/Cargo.toml`";
         assert!(include_str!("wire/messages.rs").contains(&line), "{told}");

@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
          //! `cargo run --manifest-path proto/wire/Cargo.toml`.\n\
          //!\n\
          //! Schema: {}\n\n",
-        blake3::hash(&fs::read(schema)?)
+        blake3::hash(&[fs::read(schema)?, fs::read(wire.join("admin.proto"))?].concat())
     );
     fs::write(wire.join("../src/wire/messages.rs"), head + &messages)?;
     Ok(())

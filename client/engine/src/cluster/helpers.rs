@@ -92,8 +92,8 @@ impl Cluster {
         if !helpers.is_empty() && header.data_len >= LARGE && turns.lock().is_trial() {
             return Some(Trial { helpers: &self.helpers, _line: line, began: Instant::now(), shards: far, shard_len });
         }
-        let mut call =
-            wire::Spread { header: header.bytes().clone(), enrolls, targets: vec![Bytes::new(); shards.len()] };
+        let targets = vec![Bytes::new(); shards.len()];
+        let mut call = wire::Spread { header: header.bytes().clone(), enrolls, targets, patience_ms: 0 };
         far.iter().for_each(|(index, node)| call.targets[*index] = Bytes::copy_from_slice(node.as_bytes()));
         let helper = self.first_ready(&helpers, &call).await?;
 
