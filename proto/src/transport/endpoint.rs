@@ -122,6 +122,16 @@ impl Endpoint {
         Some(congestion::quickest(&link.connection))
     }
 
+    /// Whether `key` is known to be reached without the home's line.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_in_house(&self, key: PublicKey) -> bool {
+        /// No line to a provider and back is as quick.
+        const IN_HOUSE: Duration = Duration::from_millis(3);
+        let is_quick = || self.round_trip(key).is_some_and(|time| time < IN_HOUSE);
+        self.direct_address(key).is_some_and(|at| at.ip().is_loopback() || is_quick())
+    }
+
     /// The socket's address.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
@@ -236,6 +246,14 @@ impl Endpoint {
         self.shared.pool().open().map(|link| link.delivered()).sum()
     }
 
+    /// Packet bytes received from `key` on its present connection. It shows how a long answer gets on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn received_from(&self, key: PublicKey) -> u64 {
+        let link = self.shared.pool().used(key);
+        link.map_or(0, |link| link.connection.stats().udp_rx.bytes)
+    }
+
     /// Whether there is a connection to `key`.
     #[must_use]
     pub fn is_connected(&self, key: PublicKey) -> bool {
@@ -343,6 +361,7 @@ async fn send_when_connected(shared: &Arc<Shared>, peer: &Peer, data: Bytes) {
 
 fn send(shared: &Shared, link: &super::connection::link::Link, data: Bytes) {
     link.touch();
+    link.stamp();
     match link.connection.send_datagram(data) {
         Ok(()) => shared.stats.lock().datagrams_out += 1,
         Err(_) => shared.stats.lock().datagrams_dropped += 1,

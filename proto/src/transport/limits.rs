@@ -193,6 +193,9 @@ pub(super) const LISTEN_INTERVAL: Duration = Duration::from_millis(250);
 /// After this much silence a waiting call pings the peer, because a slow service is silent too.
 pub(super) const PING_AFTER: Duration = Duration::from_millis(500);
 
+/// The time between two time stamps while a long frame arrives, and at least between those that go with gossip.
+pub(super) const STAMP_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+
 /// After this much silence, a call at its deadline reports the peer as unreachable rather than slow.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 

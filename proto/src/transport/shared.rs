@@ -11,14 +11,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::budget::{Budget, Shares};
-use super::connection::link::{Link, Place};
+use super::connection::link::{Greeted, Link, Place};
 use super::connection::pool::Pool;
 use super::connection::{backoff, quic};
 use super::counters::Stats;
 use super::detour::switch::Switch;
 use super::limits::{GOODBYE_POLL, GOODBYE_TIME, STRANGERS_ONE_IN, WAITING_DATAGRAMS};
 use super::line::allowance::Allowance;
-use super::{CallError, Caller, Directions, Gate, Limits, Service};
+use super::{CallError, Directions, Gate, Limits, Service};
 use crate::key::PublicKey;
 use crate::sync::Mutex;
 
@@ -146,22 +146,17 @@ impl Shared {
     }
 
     /// Turns a connection that passed its Hello into a link, adds it to the pool and passes it to `on_link`.
-    pub(super) fn admit(
-        self: &Arc<Self>,
-        connection: quinn::Connection,
-        caller: Caller,
-        dialled: bool,
-        place: Place,
-    ) -> Arc<Link> {
+    pub(super) fn admit(self: &Arc<Self>, greeted: Greeted, dialled: bool, place: Place) -> Arc<Link> {
         let now = Instant::now();
         let budgets = [&self.slots, &self.request_budget, &self.answer_budget];
-        let shares = budgets.map(|budget| budget.shares_of(&caller));
-        let link = Arc::new(Link::new(connection, caller, dialled, now, shares, place));
+        let shares = budgets.map(|budget| budget.shares_of(&greeted.caller));
+        let link = Arc::new(Link::new(greeted, dialled, now, shares, place));
         if !link.is_stranger() {
             quic::widen(&link.connection, self.limits.requests_per_connection);
         } else {
             quic::widen_for_stranger(&link.connection);
         }
+        link.stamp();
         self.pool().add(&link);
         (self.on_link)(self, &link);
         link
@@ -192,7 +187,7 @@ impl Shared {
         self: &Arc<Self>,
         peer: PublicKey,
         turns: &Semaphore,
-        dial: impl Future<Output = Result<(quinn::Connection, Caller), CallError>>,
+        dial: impl Future<Output = Result<Greeted, CallError>>,
     ) -> Result<Arc<Link>, CallError> {
         let busy = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
         let time = self.limits.dial_timeout;
@@ -207,9 +202,9 @@ impl Shared {
             Ok(Ok(permit)) => permit,
             _ => return Err(busy("connections")),
         };
-        let (connection, caller) = dial.await?;
+        let greeted = dial.await?;
         self.stats.lock().dialled += 1;
-        Ok(self.admit(connection, caller, true, Box::new(place)))
+        Ok(self.admit(greeted, true, Box::new(place)))
     }
 
     pub(super) fn backoff(&self, failures: u32) -> Duration {

@@ -105,7 +105,8 @@ async fn converse(
     };
     let head = frame::read_head(&mut recv, limit).await.map_err(not_understood)?;
     send.answered = true;
-    let (message, payload) = frame::read_body::<wire::Reply>(&mut recv, head).await.map_err(not_understood)?;
+    let body = link.receive(head.frame_len(), frame::read_body::<wire::Reply>(&mut recv, head));
+    let (message, payload) = body.await.map_err(not_understood)?;
     shared.stats.lock().bytes_in += head.frame_len() as u64;
     match message.kind {
         Some(reply::Kind::Error(error)) => Err(CallError::Refused(error)),

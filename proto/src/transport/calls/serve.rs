@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::frame::{self, FrameError, FrameLimit, HEAD_LEN};
 use crate::transport::Answer;
@@ -48,6 +48,10 @@ async fn requests(shared: Arc<Shared>, link: Arc<Link>) {
 
 async fn datagrams(shared: Arc<Shared>, link: Arc<Link>) {
     while let Ok(data) = link.connection.read_datagram().await {
+        if let Some(stamp) = congestion::stamps::decode(&data) {
+            congestion::stamped(&link.connection, Instant::now().into_std(), stamp);
+            continue;
+        }
         let Some(service) = shared.service.get() else { continue };
         // An empty datagram is a ping, which QUIC's acknowledgement answers.
         if data.is_empty() {
@@ -178,7 +182,7 @@ async fn serve(
     } else {
         None
     };
-    let body = frame::read_body::<wire::Request>(recv, head);
+    let body = link.receive(head.frame_len(), frame::read_body::<wire::Request>(recv, head));
     let (message, payload) = timeout(frame_time(head.frame_len()), body).await.map_err(|_| slow())??;
     shared.stats.lock().bytes_in += (HEAD_LEN + head.message + head.payload) as u64;
 

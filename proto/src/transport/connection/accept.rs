@@ -7,12 +7,13 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::{close_code, hello, link, tls};
+use super::link::Greeted;
+use super::{close_code, hello, tls};
 use crate::sync::Mutex;
 use crate::transport::detour::routes;
 use crate::transport::limits::HANDSHAKES;
 use crate::transport::shared::{Shared, State};
-use crate::transport::{Caller, Gate, Limits};
+use crate::transport::{Gate, Limits};
 
 /// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
 pub(in crate::transport) async fn run(shared: Arc<Shared>) {
@@ -128,9 +129,9 @@ async fn accept(
 ) {
     let address = incoming.remote_address();
     match timeout(shared.limits.hello_timeout, handshake(&shared, incoming)).await {
-        Ok(Ok((connection, caller))) => {
+        Ok(Ok(greeted)) => {
             shared.stats.lock().accepted += 1;
-            shared.admit(connection, caller, false, Box::new((connection_place, ip_place)));
+            shared.admit(greeted, false, Box::new((connection_place, ip_place)));
         }
         failed => {
             shared.stats.lock().turned_away += 1;
@@ -140,7 +141,7 @@ async fn accept(
     }
 }
 
-async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> Result<(quinn::Connection, Caller), String> {
+async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> Result<Greeted, String> {
     let connecting = incoming.accept().map_err(|error| error.to_string())?;
     let connection = connecting.await.map_err(|error| error.to_string())?;
     let Some(key) = tls::peer_key(&connection) else {
@@ -148,9 +149,7 @@ async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> Result<(quinn:
         return Err("it has proved no key".into());
     };
     let gate: &dyn Gate = &*shared.gate;
-    let role = hello::hear(&connection, gate, key).await?;
-    let caller = Caller { key, role, address: link::address_of(&connection) };
-    Ok((connection, caller))
+    hello::hear(&connection, gate, key).await
 }
 
 #[cfg(test)]

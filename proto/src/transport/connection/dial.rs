@@ -8,22 +8,22 @@ use std::sync::Arc;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use quinn::{ConnectError, Connection, ConnectionError};
+use quinn::{ConnectError, ConnectionError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::link::{self, Link};
+use super::link::{Greeted, Link};
 use super::pool::Next;
 use super::{close_code, hello, tls};
 use crate::id::ID_LEN;
 use crate::key::PublicKey;
 use crate::transport::limits::{ADDRESSES, STAGGER};
 use crate::transport::shared::{Shared, State};
-use crate::transport::{CallError, Caller, Directions, Gate, Peer};
+use crate::transport::{CallError, Directions, Gate, Peer};
 
 /// Placeholder in errors for a peer whose key is unknown.
 const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
 
-type Made = Result<(Connection, Caller), CallError>;
+type Made = Result<Greeted, CallError>;
 
 /// Returns a link to `peer`, and whether it already existed.
 pub(in crate::transport) async fn connect(
@@ -232,12 +232,8 @@ async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAd
     };
     let gate: &dyn Gate = &*shared.gate;
     match hello::say(&connection, gate, key).await {
-        Ok(role) => {
-            let caller = Caller { key, role, address: link::address_of(&connection) };
-            Ok((connection, caller))
-        }
         Err(CallError::Closed(reason)) => Err(unreachable(reason)),
-        Err(error) => Err(error),
+        greeted => greeted,
     }
 }
 

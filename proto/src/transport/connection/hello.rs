@@ -6,19 +6,25 @@ use quinn::Connection;
 use tokio::time::timeout;
 
 use super::close_code;
+use super::link::{Greeted, address_of};
 use crate::key::PublicKey;
 use crate::transport::calls::frame::{self, FrameError, FrameLimit};
 use crate::transport::limits::{GOODBYE_TIME, STRANGER_MESSAGE_LIMIT};
-use crate::transport::{CallError, Gate, Role};
+use crate::transport::{CallError, Caller, Gate, Role};
 use crate::wire::{self, PROTOCOL_VERSIONS, reply, request};
 
 const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
 
 const LIMIT: FrameLimit = FrameLimit { message: STRANGER_MESSAGE_LIMIT, payload: 0 };
 
+fn greeted(connection: &Connection, key: PublicKey, role: Role, hello: &wire::Hello) -> Greeted {
+    let caller = Caller { key, role, address: address_of(connection) };
+    Greeted { connection: connection.clone(), caller, reads_stamps: hello.reads_stamps }
+}
+
 fn own(gate: &dyn Gate) -> wire::Hello {
     let (version_min, version_max) = PROTOCOL_VERSIONS;
-    wire::Hello { version_min, version_max, software: SOFTWARE.into(), ..gate.hello() }
+    wire::Hello { version_min, version_max, software: SOFTWARE.into(), reads_stamps: true, ..gate.hello() }
 }
 
 /// Checks for a common protocol version, then asks the gate.
@@ -41,7 +47,7 @@ fn refuse(connection: &Connection, error: &wire::Error) {
 }
 
 /// The dialler's side.
-pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Role, CallError> {
+pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Greeted, CallError> {
     let lost = |reason: String| CallError::Closed(format!("during the Hello: {reason}"));
     let (mut send, mut recv) = connection.open_bi().await.map_err(|error| lost(error.to_string()))?;
     let message = wire::Request { kind: Some(request::Kind::Hello(own(gate))) };
@@ -59,17 +65,18 @@ pub(super) async fn say(connection: &Connection, gate: &dyn Gate, key: PublicKey
         Some(reply::Kind::Error(error)) => return Err(CallError::Refused(error)),
         _ => return Err(CallError::BadReply("the answer to a Hello is something else".into())),
     };
-    judge(gate, key, &hello).map_err(|error| {
+    let role = judge(gate, key, &hello).map_err(|error| {
         refuse(connection, &error);
         CallError::Unaccepted(error)
-    })
+    })?;
+    Ok(greeted(connection, key, role, &hello))
 }
 
 /// The accepting side. On an error the connection is closed.
-pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Role, String> {
+pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKey) -> Result<Greeted, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let judged = match read(&mut recv).await {
-        Ok(hello) => judge(gate, key, &hello),
+        Ok(hello) => judge(gate, key, &hello).map(|role| greeted(connection, key, role, &hello)),
         Err(FrameError::Bad(reason)) => Err(wire::Error::new(wire::Code::BadRequest, reason)),
         Err(FrameError::Gone(reason)) => return Err(reason),
     };
@@ -80,7 +87,7 @@ pub(super) async fn hear(connection: &Connection, gate: &dyn Gate, key: PublicKe
     let (_, frame) = frame::encode(&wire::Reply { kind: Some(kind) }, Vec::new())?;
     frame::write(&mut send, frame).await.map_err(|error| error.to_string())?;
     match judged {
-        Ok(role) => Ok(role),
+        Ok(greeted) => Ok(greeted),
         Err(error) => {
             // Closing drops what is not yet delivered, and the other side should learn why.
             let _ = timeout(GOODBYE_TIME, send.stopped()).await;

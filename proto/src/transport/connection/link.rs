@@ -12,9 +12,18 @@ use crate::sync::Mutex;
 use crate::transport::calls::budget::Shares;
 use crate::transport::calls::precedence::Precedence;
 use crate::transport::detour::routes::{Hop, canonical};
-use crate::transport::limits::{LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT, SPOILED_RTT};
+use crate::transport::limits::{
+    LIFE_ROUND_TRIPS, PING_AFTER, RETRY_DIRECT, SMALL_REQUEST, SPOILED_RTT, STAMP_INTERVAL,
+};
 use crate::transport::line::congestion;
 use crate::transport::{Caller, Role};
+
+/// What a Hello leaves, from which a [`Link`] is made.
+pub(in crate::transport) struct Greeted {
+    pub(super) connection: quinn::Connection,
+    pub(in crate::transport) caller: Caller,
+    pub(super) reads_stamps: bool,
+}
 
 /// One connection that passed its Hello. Either side may call over it.
 pub(in crate::transport) struct Link {
@@ -28,6 +37,9 @@ pub(in crate::transport) struct Link {
     pub(in crate::transport) slot_shares: Shares,
     pub(in crate::transport) request_shares: Shares,
     pub(in crate::transport) answer_shares: Shares,
+    wants_stamps: bool,
+    /// When this side last sent a time stamp.
+    stamped: Mutex<Option<Instant>>,
     life: Mutex<Life>,
     used: Mutex<Instant>,
     /// When a direct connection was last tried in its place.
@@ -42,18 +54,20 @@ pub(in crate::transport) type Place = Box<dyn Send + Sync>;
 
 impl Link {
     pub(in crate::transport) fn new(
-        connection: quinn::Connection,
-        caller: Caller,
+        Greeted { connection, caller, reads_stamps }: Greeted,
         dialled: bool,
         now: Instant,
         [slot_shares, request_shares, answer_shares]: [Shares; 3],
         place: Place,
     ) -> Self {
         // No line is shared there, and a busy processor would look like a queue.
-        if caller.address.ip().is_loopback() && !caller.is_relayed() {
+        let is_local = caller.address.ip().is_loopback() && !caller.is_relayed();
+        if is_local {
             congestion::hurry(&connection);
         }
         Self {
+            wants_stamps: reads_stamps && !is_local && caller.role != Role::Stranger,
+            stamped: Mutex::new(None),
             connection,
             caller,
             dialled,
@@ -158,6 +172,33 @@ impl Link {
             life.pinged = Some(now);
         }
         Duration::ZERO
+    }
+
+    /// Sends a time stamp now and then, so that the peer knows the way's delay without a queue.
+    pub(in crate::transport) fn stamp(&self) {
+        self.stamp_after(STAMP_INTERVAL.1);
+    }
+
+    /// Reads a frame of so many `bytes`. Meanwhile, time stamps tell its sender of a queue on this side's uplink.
+    pub(in crate::transport) async fn receive<T>(&self, bytes: usize, read: impl Future<Output = T>) -> T {
+        if !self.wants_stamps || bytes <= SMALL_REQUEST {
+            return read.await;
+        }
+        let mut read = std::pin::pin!(read);
+        loop {
+            self.stamp_after(STAMP_INTERVAL.0);
+            if let Ok(frame) = tokio::time::timeout(STAMP_INTERVAL.0, &mut read).await {
+                return frame;
+            }
+        }
+    }
+
+    fn stamp_after(&self, pause: Duration) {
+        let (mut stamped, now) = (self.stamped.lock(), Instant::now());
+        if self.wants_stamps && stamped.is_none_or(|stamped| now >= stamped + pause) {
+            *stamped = Some(now);
+            congestion::send_stamp(&self.connection, now - self.made);
+        }
     }
 
     /// Restarts the silence timer at the start of a call, unless a ping is outstanding.

@@ -3,6 +3,7 @@
 //! One window ([`follower`]) follows queueing delay, which reveals a full link. It grows while there is no queue,
 //! despite random loss, and otherwise shrinks to what the link carries. If other traffic fills the queue, it all but
 //! vanishes, as in LEDBAT (RFC 6817). An endpoint's connections count as one user of the line ([`sharers`]).
+//! A queue on the way back does not count ([`stamps`]).
 //!
 //! A connection that somebody waits for ([`hurry`]) may also use CUBIC's window, which shares a link fairly with TCP.
 //! That pair comes from Compound TCP (Tan, Song, Zhang, Sridharan, INFOCOM 2006). A queue also ends CUBIC's slow start,
@@ -11,6 +12,7 @@
 
 mod follower;
 mod sharers;
+pub(in crate::transport) mod stamps;
 #[cfg(test)]
 mod tests;
 mod way;
@@ -25,7 +27,10 @@ use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics, 
 
 use follower::{Follower, Load};
 use sharers::{Sharer, Sharers};
+use stamps::Stamps;
 use way::Answer;
+
+use crate::sync::Mutex;
 
 /// A queue as long as this counts as a loss.
 const LONG_QUEUE: Duration = Duration::from_millis(100);
@@ -41,7 +46,7 @@ impl Pair {
     fn windows(&self, now: Instant, mtu: u16) -> Windows {
         let cubic = self.cubic.clone().build(now, mtu);
         let (follower, sharer) = (Follower::new(now, cubic.window(), mtu), Sharer::new(self.sharers.clone()));
-        Windows { cubic, follower, sharer, hurries: Arc::default(), pauses: false, answer: Answer::default() }
+        Windows { cubic, follower, sharer, shared: Arc::default(), pauses: false, answer: Answer::default() }
     }
 }
 
@@ -58,7 +63,19 @@ fn windows_of(connection: &quinn::Connection) -> Option<Box<Windows>> {
 
 /// Lets a connection compete with other traffic, until its path changes.
 pub(in crate::transport) fn hurry(connection: &quinn::Connection) {
-    windows_of(connection).inspect(|windows| windows.hurries.store(true, Ordering::Relaxed));
+    windows_of(connection).inspect(|windows| windows.shared.hurries.store(true, Ordering::Relaxed));
+}
+
+/// Takes in a time stamp from the peer.
+pub(in crate::transport) fn stamped(connection: &quinn::Connection, now: Instant, stamp: Duration) {
+    windows_of(connection).inspect(|windows| windows.shared.stamps.lock().add(now, stamp));
+}
+
+/// Sends a time stamp. Its packet does not wait for the window, as the peer would take that time for a queue.
+pub(in crate::transport) fn send_stamp(connection: &quinn::Connection, stamp: Duration) {
+    windows_of(connection).inspect(|windows| windows.shared.has_stamp.store(true, Ordering::Relaxed));
+    // Without stamps, the peer only gives way to more queues than it must.
+    let _ = connection.send_datagram(stamps::encode(stamp));
 }
 
 /// A connection's round trip without queues.
@@ -66,12 +83,20 @@ pub(in crate::transport) fn quickest(connection: &quinn::Connection) -> Duration
     windows_of(connection).map_or(Duration::MAX, |windows| windows.follower.quickest()).min(connection.rtt())
 }
 
+/// What a controller shares with its copies, as quinn hands out nothing else.
+#[derive(Default)]
+struct Shared {
+    hurries: AtomicBool,
+    /// A time stamp is about to leave.
+    has_stamp: AtomicBool,
+    stamps: Mutex<Stamps>,
+}
+
 struct Windows {
     cubic: Box<dyn Controller>,
     follower: Follower,
     sharer: Sharer,
-    /// Shared with copies, as quinn hands out nothing else.
-    hurries: Arc<AtomicBool>,
+    shared: Arc<Shared>,
     /// See [`Sharer::pauses`].
     pauses: bool,
     /// Accumulates the current acknowledgement, which quinn reports packet by packet.
@@ -81,12 +106,13 @@ struct Windows {
 impl Windows {
     /// CUBIC's window, if the connection may use it.
     fn competing(&self) -> u64 {
-        if self.hurries.load(Ordering::Relaxed) { self.cubic.window() } else { 0 }
+        if self.shared.hurries.load(Ordering::Relaxed) { self.cubic.window() } else { 0 }
     }
 }
 
 impl Controller for Windows {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
+        self.shared.has_stamp.store(false, Ordering::Relaxed);
         self.cubic.on_sent(now, bytes, last_packet_number);
     }
 
@@ -96,13 +122,14 @@ impl Controller for Windows {
     }
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_packet_num_acked: Option<u64>) {
-        let answer = std::mem::take(&mut self.answer);
+        let mut answer = std::mem::take(&mut self.answer);
         if let Some(newest) = answer.newest {
+            answer.back = self.shared.stamps.lock().answered(now);
             let steep = self.follower.steep();
             let sharers = self.sharer.count(now, !app_limited);
             let load = Load { is_idle: app_limited || self.pauses, other: self.competing(), sharers };
             let queue = self.follower.answered(now, newest, answer, load);
-            self.pauses = !app_limited && self.sharer.pauses(now, self.follower.quickest() + queue);
+            self.pauses = !app_limited && self.sharer.pauses(now, self.follower.unloaded() + queue);
             if queue >= LONG_QUEUE || steep != self.follower.steep() {
                 self.cubic.on_congestion_event(now, newest, false, 0);
             }
@@ -121,7 +148,8 @@ impl Controller for Windows {
     }
 
     fn window(&self) -> u64 {
-        if self.pauses { self.follower.least() } else { self.competing().max(self.follower.window()) }
+        let window = if self.pauses { self.follower.least() } else { self.competing().max(self.follower.window()) };
+        window + if self.shared.has_stamp.load(Ordering::Relaxed) { self.follower.least() / 2 } else { 0 }
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -134,7 +162,7 @@ impl Controller for Windows {
         Box::new(Self {
             cubic: self.cubic.clone_box(),
             sharer: self.sharer.clone(),
-            hurries: self.hurries.clone(),
+            shared: self.shared.clone(),
             ..*self
         })
     }

@@ -67,6 +67,10 @@ impl Follower {
         self.way.quickest()
     }
 
+    pub(super) fn unloaded(&self) -> Duration {
+        self.way.unloaded()
+    }
+
     pub(super) fn steep(&self) -> bool {
         self.steep
     }
@@ -84,10 +88,10 @@ impl Follower {
             // A window that is not used tells nothing about the link.
         } else if fullness >= 1.0 {
             // Shrink to what the link carries without a queue.
-            let (quickest, window) = (self.way.quickest().as_secs_f64(), self.window as f64);
-            let (round_trip, sharers) = (quickest + queue.as_secs_f64(), load.sharers as f64);
+            let (unloaded, window) = (self.way.unloaded().as_secs_f64(), self.window as f64);
+            let (round_trip, sharers) = (unloaded + queue.as_secs_f64(), load.sharers as f64);
             let ample = if queue < AMPLE.0 { (window * GROWTH).min(AMPLE.1) } else { 0.0 };
-            let fitting = window * quickest / round_trip + ample.max(SHARE as f64 / sharers);
+            let fitting = window * unloaded / round_trip + ample.max(SHARE as f64 / sharers);
             self.shrink(now, fitting.max(KEPT * round_trip.min(1.0) / sharers) / window);
         } else if self.steep {
             self.grow(answer.bytes);

@@ -18,7 +18,7 @@ fn new(now: Instant, window: u64) -> Follower {
 
 /// Acknowledges `packets` packets, all sent at `sent`.
 fn answer(follower: &mut Follower, now: Instant, sent: Instant, packets: u32) {
-    let answer = Answer { newest: Some(sent), packets, bytes: u64::from(packets) * PACKET };
+    let answer = Answer { newest: Some(sent), packets, bytes: u64::from(packets) * PACKET, ..Answer::default() };
     follower.answered(now, sent, answer, Load { is_idle: false, other: 0, sharers: 1 });
 }
 
@@ -130,7 +130,7 @@ fn queues_of_eight() -> Vec<u64> {
         queues.push(round_trip - 20);
         for windows in &mut all {
             for _ in 0..windows.window() / PACKET / 2 {
-                windows.answer = Answer { newest: Some(sent), packets: 2, bytes: 2 * PACKET };
+                windows.answer = Answer { newest: Some(sent), packets: 2, bytes: 2 * PACKET, ..Answer::default() };
                 windows.on_end_acks(now, 0, false, None);
             }
         }
@@ -150,7 +150,7 @@ fn only_a_connection_that_somebody_waits_for_holds_its_own_in_a_queue() {
     let mut windows = Pair::default().windows(now, PACKET as u16);
     windows.follower = new(now, 3 * PACKET);
     assert_eq!(windows.window(), 3 * PACKET);
-    windows.clone_box().into_any().downcast::<Windows>().unwrap().hurries.store(true, Ordering::Relaxed);
+    windows.clone_box().into_any().downcast::<Windows>().unwrap().shared.hurries.store(true, Ordering::Relaxed);
     assert_eq!(windows.window(), windows.initial_window());
 }
 
@@ -164,4 +164,48 @@ fn jitter_is_no_queue() {
         [12, 11, 14, 12, 13, 1].into_iter().for_each(|jitter| answer(&mut follower, now, now - ms(WAY + jitter), 2));
     }
     assert!(follower.window() > 2 * before, "{} after {before}", follower.window());
+}
+
+/// The part of the link that a connection uses in five minutes, while from the tenth second on other traffic keeps
+/// queues of so many milliseconds on the way `out` and `back`. The peer's clock runs fast by `drift`.
+fn used_beside(out: u64, back: u64, drift: f64) -> f64 {
+    let begun = Instant::now();
+    let mut windows = Pair::default().windows(begun, PACKET as u16);
+    let (mut now, mut bytes) = (begun, 0);
+    while now < begun + ms(300_000) {
+        // Like TCP's, these queues fall by a third every eight seconds, and are empty once in a while.
+        let seconds = (now - begun).as_secs();
+        let [out, back] = [out, back].map(|most| if seconds % 50 < 10 { 0 } else { most * (16 + seconds % 8) / 23 });
+        let sent = now;
+        now += ms((windows.window() / RATE).max(WAY + back) + out);
+        let clock = (now - begun - ms(WAY / 2 + back)).mul_f64(1.0 + drift) + ms(123_456);
+        (0..2).for_each(|_| windows.shared.stamps.lock().add(now, stamps::decode(&stamps::encode(clock)).unwrap()));
+        bytes += windows.window();
+        for _ in 0..windows.window() / PACKET / 2 {
+            windows.answer = Answer { newest: Some(sent), packets: 2, bytes: 2 * PACKET, ..Answer::default() };
+            windows.on_end_acks(now, 0, false, None);
+        }
+    }
+    bytes as f64 / (RATE * 300_000) as f64
+}
+
+#[test]
+fn it_gives_way_to_a_queue_on_the_way_out_only_even_if_the_clocks_drift() {
+    for drift in [-200e-6, 0.0, 200e-6] {
+        let [back, out, both] = [(0, 100), (100, 0), (100, 100)].map(|(out, back)| used_beside(out, back, drift));
+        assert!(back > 0.9 && out < 0.3 && both < 0.3, "{drift}: {back}, {out}, {both}");
+    }
+}
+
+#[test]
+fn no_stamp_makes_a_round_trip_shorter_than_the_quickest() {
+    let now = Instant::now();
+    let mut windows = Pair::default().windows(now, PACKET as u16);
+    for (step, micros) in (1..).zip([u64::MAX, u64::MAX, 0, 0, u64::MAX, 1]) {
+        windows.shared.stamps.lock().add(now + ms(step * 100), Duration::from_micros(micros));
+        windows.answer = Answer { newest: Some(now), packets: 2, bytes: 2 * PACKET, ..Answer::default() };
+        windows.on_end_acks(now + ms(step * 100), 0, false, None);
+        assert!((ms(100)..=ms(step * 100)).contains(&windows.follower.unloaded()));
+    }
+    assert_eq!([&b"potstamp"[..], &[0; 16], b""].map(stamps::decode), [None; 3]);
 }

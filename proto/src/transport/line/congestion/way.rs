@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::stamps::BackDelay;
+
 /// The tolerated queueing delay: the quickest round trip divided by the first value, clamped to the other two. Less is
 /// noise, and more disturbs other users of the line.
 const QUEUE: (u32, Duration, Duration) = (8, Duration::from_millis(5), Duration::from_millis(10));
@@ -30,6 +32,7 @@ pub(super) struct Answer {
     pub(super) newest: Option<Instant>,
     pub(super) packets: u32,
     pub(super) bytes: u64,
+    pub(super) back: BackDelay,
 }
 
 impl Answer {
@@ -46,6 +49,9 @@ pub(super) struct Way {
     /// The quickest round trips of the current and the previous span, and the start of the current one.
     spans: (Duration, Duration),
     span: Instant,
+    /// The least delays on the way back in the same spans, and the queue on that way.
+    back_spans: (f64, f64),
+    back_queue: Duration,
     /// When the window last shrank. Packets sent before then are ignored.
     slowed: Instant,
     /// Start of the current round. It ends when a packet sent in it is first acknowledged.
@@ -60,8 +66,18 @@ pub(super) struct Way {
 
 impl Way {
     pub(super) fn new(now: Instant) -> Self {
-        let (none, spans) = ((Duration::MAX, 0), (Duration::MAX, Duration::MAX));
-        Self { spans, span: now, slowed: now, round: None, now: none, last: Duration::ZERO, told: 0, lost: 0 }
+        Self {
+            spans: (Duration::MAX, Duration::MAX),
+            span: now,
+            back_spans: (f64::INFINITY, f64::INFINITY),
+            back_queue: Duration::ZERO,
+            slowed: now,
+            round: None,
+            now: (Duration::MAX, 0),
+            last: Duration::ZERO,
+            told: 0,
+            lost: 0,
+        }
     }
 
     /// Records an acknowledgement whose newest packet was sent at `newest`. Returns whether it ends a round.
@@ -69,8 +85,13 @@ impl Way {
         let time = now.saturating_duration_since(newest);
         if now.saturating_duration_since(self.span) >= SPAN {
             (self.spans, self.span) = ((Duration::MAX, self.spans.0), now);
+            self.back_spans = (f64::INFINITY, self.back_spans.0);
         }
         self.spans.0 = self.spans.0.min(time);
+        self.back_spans.0 = self.back_spans.0.min(answer.back.least);
+        let back_queue = answer.back.present.map_or(0.0, |delay| delay - self.back_spans.0.min(self.back_spans.1));
+        self.back_queue = Duration::try_from_secs_f64(back_queue).unwrap_or_default().min(time - self.quickest());
+        let time = time - self.back_queue;
         if newest < self.slowed {
             return false;
         }
@@ -115,7 +136,8 @@ impl Way {
 
     /// Restarts measuring after the window shrank. The effect shows one round trip later.
     pub(super) fn slows(&mut self, now: Instant) {
-        *self = Self { spans: self.spans, span: self.span, ..Self::new(now) };
+        let Self { spans, span, back_spans, back_queue, .. } = *self;
+        *self = Self { spans, span, back_spans, back_queue, ..Self::new(now) };
     }
 
     /// The round-trip time without a queue.
@@ -123,12 +145,17 @@ impl Way {
         self.spans.0.min(self.spans.1)
     }
 
+    /// The round-trip time without a queue on the way out.
+    pub(super) fn unloaded(&self) -> Duration {
+        self.quickest().saturating_add(self.back_queue)
+    }
+
     fn may_be_jitter(&self) -> bool {
         let (time, count) = self.now;
         count < JITTER.1 && (QUEUE.1..JITTER.0).contains(&time.saturating_sub(self.quickest()))
     }
 
-    /// The queueing delay.
+    /// The queueing delay on the way out.
     pub(super) fn queue(&self) -> Duration {
         let (time, count) = self.now;
         (if count < SAMPLES || self.may_be_jitter() { self.last } else { time }).saturating_sub(self.quickest())
