@@ -173,7 +173,8 @@ pub struct Settings {
     #[arg(value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "limit-upload")]
     pub limit_upload: Option<ByteSize>,
-    /// Extra bytes per second for relaying between members with no direct path; 0 disables it. Default: 1MB
+    /// Extra bytes per second for relaying between members with no direct path; 0 disables it. With
+    /// an upload limit, the default is 1MB. Default: 125MB
     #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
     #[serde(deserialize_with = "values::speed", alias = "relay-budget")]
     pub relay_budget: Option<ByteSize>,
@@ -340,7 +341,9 @@ impl Settings {
 
     /// Applies the defaults and validates the result.
     pub fn finish(self, data: PathBuf) -> Result<Config, ConfigError> {
-        let merged = self.over(Self::defaults());
+        // Whoever limits the uploads does not expect relaying to take all of the line.
+        let relay_budget = self.relay_budget.or(self.limit_upload.map(|_| ByteSize(1_000_000)));
+        let merged = Self { relay_budget, ..self }.over(Self::defaults());
         let need = |key| ConfigError::Invalid { key, reason: "is not set".into() };
         let time = |key, span: Option<Span>, least: Duration| match span {
             None => Err(need(key)),

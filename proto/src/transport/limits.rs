@@ -81,7 +81,8 @@ impl Limits {
             idle_timeout: Duration::from_secs(45),
             unused_timeout: Duration::from_secs(120),
             upload: None,
-            relay: 1_000_000,
+            // A gigabit line. Those who send through a relay give way to its household by themselves.
+            relay: 125_000_000,
             largest_packet: LARGEST_PACKET,
         }
     }

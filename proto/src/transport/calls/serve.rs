@@ -207,8 +207,8 @@ async fn serve(
     let budget = match service.answer_bytes(&request) {
         0 => None,
         bytes => {
-            // A person waits for what a device reads.
-            if matches!(link.caller.role, Role::Device(_)) {
+            // A person waits for what a device reads. But a relay's household has not asked for that.
+            if matches!(link.caller.role, Role::Device(_)) && !link.caller.is_relayed() {
                 congestion::hurry(&link.connection);
             }
             let taken = shared.answer_budget.take(&link.answer_shares, bytes).await;
