@@ -41,6 +41,7 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 pub(crate) use self::heads::charters::{Round, Vote};
+pub(crate) use self::helpers::{Departure, Flow};
 use cache::Cache;
 use calls::Calls;
 use enrolling::Unnamed;

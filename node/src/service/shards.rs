@@ -22,6 +22,9 @@ use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, Vau
 use crate::upkeep::sweeping;
 use crate::upkeep::trash;
 
+/// A shard with so many bytes belongs to an upload that takes the line for a while.
+const LARGE_SHARD: usize = 512 << 10;
+
 pub(super) fn refuse(error: StoreError) -> wire::Error {
     let code = match &error {
         StoreError::NotFound => Code::NotFound,
@@ -75,6 +78,9 @@ pub(super) async fn put(
     };
     if core.leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
+    }
+    if device.is_some() && payload.len() >= LARGE_SHARD && core.endpoint.is_in_house(caller.key) {
+        core.helping.house_uploads();
     }
     if let Some(vault) = writer {
         core.serves_client();

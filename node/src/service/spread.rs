@@ -4,15 +4,17 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::future::join_all;
 use potluck_proto::cert::Rights;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::{Caller, frame_time};
 use potluck_proto::wire::{self, Code, request};
+use tokio::time::{Instant, sleep};
 
 use super::device_of;
 use super::shards::{self, read_header, work};
@@ -20,6 +22,9 @@ use crate::core::Core;
 
 /// Most bytes of all shards of a stripe. Devices make none above 32 MiB.
 const CODED_LIMIT: usize = 40 << 20;
+
+/// How often a helper checks its pace.
+const LOOK: Duration = Duration::from_secs(4);
 
 pub(super) async fn answer(
     core: &Arc<Core>,
@@ -49,8 +54,26 @@ pub(super) async fn answer(
     };
     let shards = work(core, move |_| code(&header, &data)).await?;
     let (core, caller) = (core.clone(), caller.clone());
+    let patience = Duration::from_millis(call.patience_ms.into());
     tokio::spawn(async move {
-        pass_on(&core, &caller, &put, &shards, targets).await;
+        let own = async {
+            if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == core.identity.node()) {
+                let put = wire::PutShard { index: index as u32, ..put.clone() };
+                if let Err(error) = shards::put(&core, &caller, put, shards[index].clone()).await {
+                    tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
+                }
+            }
+        };
+        let others = async {
+            tokio::select! {
+                biased;
+                () = pass_on(&core, &put, &shards, &targets) => {}
+                () = falls_behind(&core, bytes, patience), if !patience.is_zero() => {
+                    tracing::debug!("this line is too slow to help now");
+                }
+            }
+        };
+        tokio::join!(own, others);
         drop(job);
     });
     Ok(wire::SpreadReply { ready: true })
@@ -86,34 +109,32 @@ fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
     shards.collect::<Option<_>>().ok_or_else(wrong)
 }
 
-/// Tries each target once. The device sends whatever is missing then.
-async fn pass_on(
-    core: &Arc<Core>,
-    device: &Caller,
-    put: &wire::PutShard,
-    shards: &[Bytes],
-    targets: Vec<(usize, NodeId)>,
-) {
-    let (view, put) = (core.membership.view(), |index: usize| wire::PutShard { index: index as u32, ..put.clone() });
-    let others = targets.iter().filter(|(_, node)| *node != view.me);
-    let mut sends = FuturesUnordered::new();
-    for (index, peer) in others.filter_map(|(index, node)| Some((*index, view.peer(node)?))) {
-        let (call, shard) = (request::Kind::PutShard(put(index)), &shards[index]);
-        sends.push(async move {
-            match core.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
-                Ok(_) => core.metrics.helped_bytes.inc_by(shard.len() as u64),
-                Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
-            }
-        });
-    }
-    // A shard that lay here alone for long would look like a case for repair.
-    sends.next().await;
-    let own = async {
-        if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == view.me)
-            && let Err(error) = shards::put(core, device, put(index), shards[index].clone()).await
-        {
-            tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
+/// Returns once `bytes` will not have left within the device's `patience`. It then sends them itself, and sooner.
+async fn falls_behind(core: &Core, bytes: u64, patience: Duration) {
+    let (began, mut before, mut sent) = (Instant::now(), core.endpoint.delivered(), 0);
+    loop {
+        sleep(LOOK).await;
+        let delivered = core.endpoint.delivered();
+        // The total drops when a connection closes, and then says nothing.
+        sent += delivered.checked_sub(before).unwrap_or(bytes);
+        before = delivered;
+        if (sent.min(bytes) as f64) < bytes as f64 * began.elapsed().div_duration_f64(patience) {
+            return;
         }
-    };
-    tokio::join!(own, sends.count());
+    }
+}
+
+/// Tries each of the other targets once. The device sends whatever is missing then.
+async fn pass_on(core: &Core, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
+    let view = core.membership.view();
+    let others = targets.iter().filter(|(_, node)| *node != view.me);
+    let sends = others.filter_map(|(index, node)| Some((*index, view.peer(node)?))).map(|(index, peer)| async move {
+        let call = request::Kind::PutShard(wire::PutShard { index: index as u32, ..put.clone() });
+        let shard = &shards[index];
+        match core.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
+            Ok(_) => core.metrics.helped_bytes.inc_by(shard.len() as u64),
+            Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
+        }
+    });
+    join_all(sends).await;
 }

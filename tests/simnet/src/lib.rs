@@ -14,7 +14,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-pub use network::{NetStats, Network};
+pub use network::{Household, NetStats, Network};
 use rand::Rng;
 use rand::rngs::StdRng;
 pub use router::Ports;

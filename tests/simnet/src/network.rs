@@ -1,5 +1,6 @@
 //! The network itself: its hosts, the packets in flight, and the fate of each packet.
 
+mod household;
 mod socket;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,6 +19,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::household::Household;
 use self::socket::{SimRuntime, SimSocket};
 use super::router::{Ports, Router};
 use super::{NetConfig, PORT, seed_of};

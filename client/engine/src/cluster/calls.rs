@@ -29,7 +29,7 @@ use super::uplink::Uplink;
 const CALLS_PER_NODE: usize = 32;
 
 /// Shard bytes of all puts in flight. Further puts wait.
-const PUT_BYTES: usize = 80 << 20;
+const PUT_BYTES: usize = 160 << 20;
 
 /// Most bad-shard reports in flight. Further reports are dropped.
 const REPORTS: usize = 8;
@@ -61,9 +61,6 @@ const MOMENT: Duration = Duration::from_millis(200);
 
 /// Longest hedge delay for an unconnected node, which may be distant or away.
 const NOT_CONNECTED: Duration = Duration::from_secs(1);
-
-/// A node with a shorter round trip is in this house. No line to a provider and back is as quick.
-const IN_HOUSE: Duration = Duration::from_millis(3);
 
 /// One node's concurrency limit and statistics.
 struct Lane {
@@ -214,8 +211,7 @@ impl Calls {
 
     /// Whether a node is known to be reached without the home's line.
     pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
-        let is_quick = || self.round_trip(node).is_some_and(|time| time < IN_HOUSE);
-        self.endpoint.direct_address((*node).into()).is_some_and(|at| at.ip().is_loopback() || is_quick())
+        self.endpoint.is_in_house((*node).into())
     }
 
     pub(super) fn distance(&self, node: &NodeId) -> Distance {

@@ -3,7 +3,7 @@
 //! A helper's word counts for nothing. A shard is placed when its holder has proved it, and the put then sends the
 //! others itself: those for this house, for older nodes, and all that the helper has not delivered in time.
 
-mod turns;
+mod schedule;
 
 use std::time::Duration;
 
@@ -14,55 +14,74 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::frame_time;
 use potluck_proto::wire::{self, reply, request};
-use tokio::sync::MutexGuard;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use self::turns::Turns;
+use self::schedule::{Load, Offer, Ticket, WriteSchedule};
 use super::Cluster;
+use super::calls::LOOK;
 use super::members::View;
 use super::placing::Placing;
 
-/// A stripe with fewer bytes is not worth the further round trips.
-const SMALL: u32 = 256 << 10;
-
-/// A stripe with fewer bytes goes directly if the line is taken. A commit may wait for it.
-const URGENT: u32 = 1 << 20;
-
-/// A stripe with so many bytes shows how fast the line is.
-const LARGE: u32 = 4 << 20;
+/// A stripe with fewer bytes goes directly and at once. A commit may wait for it.
+const SMALL: u32 = 1 << 20;
 
 /// Most helpers that are asked whether they are ready for one stripe, and the time for each answer.
 const ASKED: (usize, Duration) = (4, Duration::from_secs(5));
 
 #[derive(Default)]
-pub(super) struct Helpers {
-    turns: Mutex<Turns>,
-    /// Stripes leave one after the other. If they left together, the line would idle while all their helpers work.
-    line: tokio::sync::Mutex<()>,
+pub(super) struct Helpers(Mutex<WriteSchedule>);
+
+/// A stripe's place among those of its writer.
+#[derive(Clone, Copy)]
+pub(crate) struct Flow<'a> {
+    /// The writer has more to send.
+    pub(crate) is_followed: bool,
+    /// May be called when the stripe has mostly left this machine, also more than once.
+    pub(crate) left: &'a (dyn Fn(Departure) + Sync),
 }
 
-/// A direct put that has the line to itself, to measure it.
-pub(super) struct Trial<'a> {
-    helpers: &'a Helpers,
-    _line: MutexGuard<'a, ()>,
-    began: Instant,
-    shards: Vec<(usize, NodeId)>,
-    shard_len: usize,
+impl Flow<'_> {
+    pub(crate) const ALONE: Self = Self { is_followed: false, left: &|_| () };
 }
 
-impl Trial<'_> {
-    pub(super) fn end(self, placing: &Placing) {
-        let taken = placing.taken().iter().filter(|shard| self.shards.contains(shard)).count();
-        self.helpers.turns.lock().direct_rate = Some(rate(taken * self.shard_len, self.began));
+/// Where a stripe has gone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Departure {
+    ToHolders,
+    ToHelper,
+}
+
+/// A stripe in the schedule, until this is dropped.
+pub(super) struct Passage<'a> {
+    schedule: &'a Mutex<WriteSchedule>,
+    ticket: Ticket,
+    /// The shards for other houses, with their nodes.
+    far: Vec<(usize, NodeId)>,
+}
+
+impl Passage<'_> {
+    /// Frees the uplink once most shards have arrived. The others may wait for their holders' own lines.
+    pub(super) fn follow(&self, placing: &Placing) {
+        if 2 * self.missing(placing) < self.far.len() {
+            self.schedule.lock().left(self.ticket, Instant::now());
+        }
+    }
+
+    fn missing(&self, placing: &Placing) -> usize {
+        let taken = placing.taken();
+        self.far.iter().filter(|(index, _)| taken.iter().all(|(other, _)| other != index)).count()
     }
 }
 
-fn rate(bytes: usize, began: Instant) -> f64 {
-    bytes as f64 / began.elapsed().as_secs_f64().max(1e-3)
+impl Drop for Passage<'_> {
+    fn drop(&mut self) {
+        self.schedule.lock().forget(self.ticket, Instant::now());
+    }
 }
 
 impl Cluster {
-    /// Has a helper place the shards for other houses, if that saves bytes, and enters the proved ones in `placing`.
+    /// Waits for a large stripe's turn on the uplink. Has a helper place the shards for other houses, if that saves
+    /// time, and enters the proved ones in `placing`.
     pub(super) async fn seek_help(
         &self,
         view: &View,
@@ -70,70 +89,82 @@ impl Cluster {
         shards: &[Bytes],
         &wire::PutShard { sweep, enrolls, .. }: &wire::PutShard,
         placing: &mut Placing,
-        left: &(dyn Fn() + Sync),
-    ) -> Option<Trial<'_>> {
-        let (Helpers { turns, line }, k, shard_len) = (&*self.helpers, header.scheme.k(), header.shard_len as usize);
-        let habits = |node: &NodeId| view.table.whereabouts(node).map(|signed| signed.habits).unwrap_or_default();
-        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
-        if header.data_len < SMALL || sweep > header.born {
-            return None;
-        }
+        flow: Flow<'_>,
+    ) -> Option<Passage<'_>> {
+        let (schedule, k) = (&self.helpers.0, header.scheme.k());
         let mut far = placing.first_choice(Instant::now());
-        far.retain(|(_, node)| habits(node).takes_help && view.up.contains(node) && !self.calls.is_in_house(node));
-        if far.len() <= k {
+        let takes_help = |node: &NodeId| view.table.whereabouts(node).is_some_and(|signed| signed.habits.takes_help);
+        far.retain(|(_, node)| takes_help(node) && view.up.contains(node) && !self.calls.is_in_house(node));
+        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
+        if header.data_len < SMALL || far.len() <= k || sweep > header.born {
             return None;
         }
-        let line = if header.data_len < URGENT { line.try_lock().ok()? } else { line.lock().await };
-        let (saved, peak) = ((far.len() - k) as f64 / shards.len() as f64, self.calls.uplink.peak());
-        let pays = |node: &NodeId| self.calls.round_trip(node).is_some_and(|time| turns.lock().pays(saved, time, peak));
-        let can_help = |node: &NodeId| habits(node).helps && !self.calls.is_relayed(node) && pays(node);
-        let helpers = far.iter().map(|(_, node)| *node).filter(can_help).collect();
-        let helpers = turns.lock().order(helpers, Instant::now());
-        if !helpers.is_empty() && header.data_len >= LARGE && turns.lock().is_trial() {
-            return Some(Trial { helpers: &self.helpers, _line: line, began: Instant::now(), shards: far, shard_len });
+        let (data, shard) = (header.data_len as usize, header.shard_len as usize);
+        let load = Load { data, shard, far: far.len(), is_followed: flow.is_followed };
+        let (offers, ticket) = (self.offers(view, &far), schedule.lock().arrive(load, Instant::now()));
+        let passage = Passage { schedule, ticket, far };
+        // Each stripe before this one has a deadline.
+        while !schedule.lock().may_leave(ticket, &offers, Instant::now()) {
+            sleep(LOOK).await;
         }
-        let targets = vec![Bytes::new(); shards.len()];
-        let mut call = wire::Spread { header: header.bytes().clone(), enrolls, targets, patience_ms: 0 };
-        far.iter().for_each(|(index, node)| call.targets[*index] = Bytes::copy_from_slice(node.as_bytes()));
-        let helper = self.first_ready(&helpers, &call).await?;
 
-        let (data, began) = (Bytes::from(shards[..k].concat()).slice(..header.data_len as usize), Instant::now());
-        if self.hand_over(helper, &call, data, line).await {
-            left();
-            let patience = turns.lock().patience(far.len() * shard_len, began.elapsed(), helpers.len());
+        let patience = schedule.lock().patience(&load);
+        let mut call = wire::Spread {
+            header: header.bytes().clone(),
+            enrolls,
+            targets: vec![Bytes::new(); shards.len()],
+            patience_ms: u32::try_from(patience.as_millis()).unwrap_or(u32::MAX),
+        };
+        passage.far.iter().for_each(|(index, node)| call.targets[*index] = Bytes::copy_from_slice(node.as_bytes()));
+        let Some(helper) = self.first_ready(ticket, &offers, &call).await else { return Some(passage) };
+        if self.spread(helper, &call, Bytes::from(shards[..k].concat()).slice(..data), frame_time(data)).await {
+            schedule.lock().left(ticket, Instant::now());
+            (flow.left)(Departure::ToHelper);
+            let recalled = async {
+                while !schedule.lock().recalls(ticket, Instant::now()) {
+                    sleep(LOOK).await;
+                }
+            };
             // Whatever the helper answers, and if it does not, the proofs decide.
-            self.spread(helper, &call, Bytes::new(), patience).await;
-            let proofs = far.iter().map(|&(index, node)| async move {
+            tokio::select! {
+                biased;
+                _ = self.spread(helper, &call, Bytes::new(), patience) => {}
+                () = recalled => {}
+            }
+            let proofs = passage.far.iter().map(|&(index, node)| async move {
                 let proof = self.calls.unless_silent(node, async { Ok(self.challenge(header, node, index).await) });
                 matches!(proof.await, Ok(Some(true))).then_some((index, node))
             });
             join_all(proofs).await.into_iter().flatten().for_each(|(index, node)| placing.proved(index, node));
         }
-        let placed = placing.taken().len();
-        tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), placed, "a helper has ended");
-        turns.lock().ended(helper, placed > k, Instant::now());
-        None
+        let missing = passage.missing(placing);
+        tracing::debug!(stripe = %header.id().short(), helper = %helper.short(), missing, "a helper has ended");
+        schedule.lock().helped(ticket, missing, Instant::now());
+        Some(passage)
     }
 
-    async fn first_ready(&self, helpers: &[NodeId], call: &wire::Spread) -> Option<NodeId> {
-        for &helper in helpers.iter().take(ASKED.0) {
-            self.helpers.turns.lock().asked(helper, Instant::now());
+    /// The connected nodes in other houses that help. One that is among the `far` holders has a shard less to send.
+    fn offers(&self, view: &View, far: &[(usize, NodeId)]) -> Vec<Offer> {
+        let helps = |node: &&NodeId| view.table.whereabouts(node).is_some_and(|signed| signed.habits.helps);
+        let offer = |node: &NodeId| {
+            let shards = far.iter().filter(|(_, holder)| holder != node).count();
+            let round_trip = self.calls.round_trip(node)?;
+            let is_apart = !self.calls.is_relayed(node) && !self.calls.is_in_house(node);
+            is_apart.then_some(Offer { node: *node, shards, round_trip })
+        };
+        view.up.iter().filter(helps).filter_map(offer).collect()
+    }
+
+    /// Starts a stripe's departure. Returns its helper, unless it goes directly.
+    async fn first_ready(&self, ticket: Ticket, offers: &[Offer], call: &wire::Spread) -> Option<NodeId> {
+        for _ in 0..ASKED.0 {
+            let helper = self.helpers.0.lock().route(ticket, offers, Instant::now())?;
             if self.spread(helper, call, Bytes::new(), ASKED.1).await {
                 return Some(helper);
             }
+            self.helpers.0.lock().declined(ticket, helper, Instant::now());
         }
         None
-    }
-
-    /// Uploads the data, and measures the line. Returns whether the helper has taken it.
-    async fn hand_over(&self, helper: NodeId, call: &wire::Spread, data: Bytes, line: MutexGuard<'_, ()>) -> bool {
-        let (began, len) = (Instant::now(), data.len());
-        let is_taken = self.spread(helper, call, data, frame_time(len)).await;
-        drop(line);
-        if is_taken {
-            self.helpers.turns.lock().rate = Some(rate(len, began));
-        }
-        is_taken
     }
 
     /// Whether a helper says in time that it is ready. A late one does not count as away.

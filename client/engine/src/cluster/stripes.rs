@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use super::calls::{LOOK, SILENT};
+use super::helpers::{Departure, Flow};
 use super::members::View;
 use super::placing::{Failure, Placing, Verdict, prefer_vetted};
 
@@ -123,18 +124,18 @@ impl Cluster {
 
     /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
     pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
-        self.put(header, shards, sweep, false, &|| ()).await
+        self.put(header, shards, sweep, false, Flow::ALONE).await
     }
 
     /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
-    /// stripe until its next head names it. `left` may be called when the stripe has mostly left this machine.
+    /// stripe until its next head names it.
     pub(crate) async fn put(
         &self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         sweep: u64,
         enrolls: bool,
-        left: &(dyn Fn() + Sync),
+        flow: Flow<'_>,
     ) -> Result<Placed, PutError> {
         let scheme = header.scheme;
         check(header, &shards)?;
@@ -154,7 +155,7 @@ impl Cluster {
         }
         let mut placing = Placing::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), sweep, enrolls, ..Default::default() };
-        let trial = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, left)).await;
+        let passage = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, flow)).await;
         let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
         let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
         let mut sends = FuturesUnordered::new();
@@ -181,8 +182,9 @@ impl Cluster {
             match event {
                 Event::Answer(node, Ok(())) => {
                     placing.took(node, Instant::now());
+                    passage.iter().for_each(|passage| passage.follow(&placing));
                     if 2 * placing.taken().len() > scheme.n() {
-                        left();
+                        (flow.left)(Departure::ToHolders);
                     }
                 }
                 Event::Answer(node, Err(error)) => {
@@ -200,8 +202,7 @@ impl Cluster {
             }
             placing.look(Instant::now(), usual, |node| self.calls.silence(node));
         };
-        drop(sends);
-        trial.into_iter().for_each(|trial| trial.end(&placing));
+        drop((sends, passage));
         // Avoid the silent nodes for a while. Repair will bring them their shards.
         placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
         self.look_around(&view, header);

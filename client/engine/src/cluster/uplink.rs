@@ -38,8 +38,6 @@ struct Sending {
     since: Option<(Instant, u64)>,
     /// Bytes per second; `None` until measured.
     rate: Option<f64>,
-    /// The highest rate so far.
-    peak: Option<f64>,
 }
 
 impl Sending {
@@ -63,9 +61,7 @@ impl Sending {
             // With only one shard left, the bottleneck may be its node's link.
             let tells = |rate: &f64| self.shards.len() > 1 || self.rate.is_some_and(|before| before < *rate);
             let mean = |rate: f64| self.rate.map_or(rate, |before| (before + rate) / 2.0);
-            let rate = rate.filter(tells);
-            self.peak = self.peak.into_iter().chain(rate).reduce(f64::max);
-            self.rate = rate.map(mean).or(self.rate);
+            self.rate = rate.filter(tells).map(mean).or(self.rate);
             self.since = Some((now, delivered));
         }
     }
@@ -102,11 +98,6 @@ pub(super) struct Uplink {
 }
 
 impl Uplink {
-    /// The most bytes per second that direct uploads have reached, if they took long enough to tell.
-    pub(super) fn peak(&self) -> Option<f64> {
-        self.sending.lock().peak
-    }
-
     /// Waits until a shard of `bytes` may be sent, calling `waits` periodically.
     pub(super) async fn turn(&self, bytes: u64, mut waits: impl FnMut()) -> Place<'_> {
         let mut next = std::pin::pin!(self.next[usize::from(bytes > SMALL)].lock());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::transport::Executor;
 
-use crate::cluster::{Cluster, Placed, PutError};
+use crate::cluster::{Cluster, Flow, Placed, PutError};
 use crate::session::clock::Clock;
 use crate::session::keyring::Keyring;
 use crate::session::outage::{Outage, Until};
@@ -39,19 +39,17 @@ impl Destination {
     }
 
     /// Puts a stripe on the ring. It outlasts an outage: a router's restart must not end a long backup.
-    ///
-    /// For `left`, see [`Cluster::put`].
     pub(super) async fn put(
         &self,
         header: &SignedHeader,
         shards: &[Bytes],
         sweep: u64,
-        left: &(dyn Fn() + Sync),
+        flow: Flow<'_>,
     ) -> Result<Placed, SessionError> {
         let mut until = Until::default();
         loop {
             self.keyring.may_seal()?;
-            match self.cluster.put(header, shards.to_vec(), sweep, true, left).await {
+            match self.cluster.put(header, shards.to_vec(), sweep, true, flow).await {
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>
                 {

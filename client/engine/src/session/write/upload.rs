@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::ring::stripe_target;
-use potluck_proto::stripe::{DATA_LIMIT, Scheme, padded_len, shard_len};
+use potluck_proto::stripe::{DATA_LIMIT, Scheme};
 use potluck_proto::sync::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
@@ -27,7 +27,7 @@ use super::outcome::Stored;
 use super::quota::Allowance;
 use super::recording::{Contents, Recording};
 use super::sealers::{LostStripes, Prepared, Preparer, Sealed, Sealers};
-use crate::cluster::Placed;
+use crate::cluster::{Departure, Flow, Placed};
 use crate::session::local::catalog::chunks::Index;
 use crate::session::read::WINDOW;
 use crate::session::read::fetch::Source;
@@ -44,16 +44,11 @@ use crate::vault::{NodeStore, StoredObject, VaultError};
 const SEALING: usize = 3;
 
 /// Most bytes of shards that one stripe may have, so that the next ones can be under way with it.
-const CODED_LIMIT: usize = UNDER_WAY / STRIPES;
+const CODED_LIMIT: usize = 26 << 20;
 
-/// Most shard bytes being coded and placed. Further stripes wait.
-const UNDER_WAY: usize = 78 << 20;
-
-/// Budgets are counted in units of this many bytes.
-const UNIT: usize = 64 << 10;
-
-/// Most stripes being coded and placed.
+/// Most stripes that are being coded and sent, and most together with those that helpers have. Further ones wait.
 pub(super) const STRIPES: usize = 3;
+pub(super) const STRIPES_WITH_HELPERS: usize = 6;
 
 /// Most chunks of a file's previous version loaded for deduplication.
 const KNOWN_OF_OLD: usize = 1 << 13;
@@ -203,7 +198,7 @@ impl Upload {
             sealer: Sealer::new(&keys).map_err(VaultError::from)?,
             sealers: Arc::new(Sealers::new(keys)),
             board: Arc::default(),
-            budget: Arc::new(Semaphore::new(UNDER_WAY / UNIT)),
+            budget: Arc::new(Semaphore::new(STRIPES_WITH_HELPERS)),
             turns: Arc::new(Semaphore::new(STRIPES)),
             tasks: JoinSet::new(),
             reported: 0,
@@ -537,15 +532,17 @@ impl Upload {
 
     /// Closes a lane's open stripe and starts placing it, once the budget allows.
     async fn close_stripe(&mut self, kept: Kept) -> Result<(), SessionError> {
-        let lane = self.lane(kept);
-        let (scheme, len) = (lane.scheme, lane.packer.open_len());
-        let coded = shard_len(padded_len(len), scheme.k()) * scheme.n();
-        let units = coded.div_ceil(UNIT).clamp(1, UNDER_WAY / UNIT) as u32;
+        self.close(kept, true).await
+    }
+
+    /// The same, for a stripe that may be the last for now.
+    async fn close(&mut self, kept: Kept, is_followed: bool) -> Result<(), SessionError> {
+        let len = self.lane(kept).packer.open_len();
         // Stop here if a stripe has failed, rather than wait for budget.
         self.board.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
-        let turn = self.turns.clone().acquire_owned().await.map_err(ended)?;
-        let room = self.budget.clone().acquire_many_owned(units).await.map_err(ended)?;
+        let turn = Mutex::new(Some(self.turns.clone().acquire_owned().await.map_err(ended)?));
+        let room = self.budget.clone().acquire_owned().await.map_err(ended)?;
         let lane = self.lane(kept);
         let Some(open) = lane.packer.close() else { return Ok(()) };
         let contents = std::mem::take(&mut lane.contents);
@@ -556,7 +553,9 @@ impl Upload {
         let (index, recording) = (self.index().cloned(), self.recording);
         self.tasks.spawn(async move {
             let record = |stripe| recording.record(&destination, index, stripe, contents);
-            let result = place(&destination, writer, (open, len), &board, record).await;
+            let left = |departure| drop(turn.lock().take_if(|_| departure == Departure::ToHelper));
+            let flow = Flow { is_followed, left: &left };
+            let result = place(&destination, writer, (open, len), flow, &board, record).await;
             drop((turn, room));
             board.change(|fates| {
                 fates.pending -= 1;
@@ -587,7 +586,7 @@ impl Upload {
     async fn flush_over(&mut self, little: usize, progress: &Progress) -> Result<(), SessionError> {
         for (kept, least) in [(Kept::Data, 0), (Kept::Spine, little)] {
             if self.lane(kept).packer.open_len() > least {
-                self.close_stripe(kept).await?;
+                self.close(kept, false).await?;
             }
         }
         let mut left = usize::MAX;
@@ -629,7 +628,7 @@ impl Upload {
         let sweep = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.cluster.put(&header, shards, sweep, true, &|| ()).await.map_err(SessionError::Put)?;
+        self.destination.cluster.put(&header, shards, sweep, true, Flow::ALONE).await.map_err(SessionError::Put)?;
         Ok(header.id())
     }
 
@@ -669,6 +668,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     destination: &Destination,
     writer: pack::Writer,
     (open, len): (OpenStripe, usize),
+    flow: Flow<'_>,
     board: &Board,
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
@@ -680,7 +680,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
     let Placed { nodes, losses_survived, degraded } =
-        destination.put(&coded.header, &coded.shards, sweep, &|| ()).await?;
+        destination.put(&coded.header, &coded.shards, sweep, flow).await?;
     record(coded).await?;
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);
@@ -746,7 +746,7 @@ impl NodeStore for Upload {
                     // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
                     for other in [Kept::Data, Kept::Spine] {
                         if self.lane(other).packer.sequence() == sequence {
-                            self.close_stripe(other).await?;
+                            self.close(other, false).await?;
                         }
                     }
                     self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
@@ -758,6 +758,8 @@ impl NodeStore for Upload {
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::stripe::{padded_len, shard_len};
+
     use super::*;
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,9 +15,10 @@ use tokio::time::{Instant, timeout};
 
 use super::error::ObjectError;
 use super::queue::Queue;
+use crate::cluster::{Departure, Flow};
 use crate::session::write::destination::Destination;
 use crate::session::write::sealers::{Preparer, Sealed, Sealers};
-use crate::session::write::upload::{STRIPES, Unplaced, Upload, full_at};
+use crate::session::write::upload::{STRIPES, STRIPES_WITH_HELPERS, Unplaced, Upload, full_at};
 use crate::session::{Session, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pack::{self, OpenStripe, Packer};
@@ -34,9 +35,10 @@ struct State {
     packer: Packer,
     signer: pack::Writer,
     queue: Queue,
-    /// Stripes that are closed and not placed, and those of them that still use the line.
+    /// Stripes that are closed and not placed, those of them that still use the line, and those that helpers have.
     under_way: usize,
     leaving: usize,
+    with_helpers: usize,
     is_quick: bool,
 }
 
@@ -64,7 +66,15 @@ impl Bulk {
             destination,
             full: full_at(scheme),
             unplaced: upload.unplaced_beside(),
-            state: Mutex::new(State { packer, signer, queue, under_way: 0, leaving: 0, is_quick: false }),
+            state: Mutex::new(State {
+                packer,
+                signer,
+                queue,
+                under_way: 0,
+                leaving: 0,
+                with_helpers: 0,
+                is_quick: false,
+            }),
             changed: Notify::new(),
             fate: OnceLock::new(),
         })
@@ -110,42 +120,43 @@ impl Bulk {
 
     /// Sends the open stripe if the line has room. One that is not full waits for an idle line, and fills meanwhile.
     fn close(self: &Arc<Self>, state: &mut State, is_full: bool) -> Option<()> {
-        if state.under_way >= STRIPES || (state.leaving > 0 && !(is_full && state.is_quick)) {
+        let most = STRIPES_WITH_HELPERS.min(STRIPES + state.with_helpers);
+        if state.under_way >= most || (state.leaving > 0 && !(is_full && state.is_quick)) {
             return None;
         }
         let (sequence, len) = (state.packer.sequence(), state.packer.open_len());
         let (open, signer, bulk) = (state.packer.close()?, state.signer.clone(), self.clone());
         (state.under_way, state.leaving) = (state.under_way + 1, state.leaving + 1);
+        let is_followed = is_full || state.queue.first(Instant::now(), state.is_quick).is_some();
         tokio::spawn(async move {
-            let (began, has_left) = (Instant::now(), AtomicBool::new(false));
-            let left = || {
-                if !has_left.swap(true, Ordering::Relaxed) {
+            let (began, departed) = (Instant::now(), OnceLock::new());
+            let left = |departure| {
+                if departed.set(departure).is_ok() {
                     let is_quick = len as f64 >= QUICK * began.elapsed().as_secs_f64();
-                    bulk.change(|state| (state.leaving, state.is_quick) = (state.leaving - 1, is_quick));
+                    bulk.change(|state| {
+                        (state.leaving, state.is_quick) = (state.leaving - 1, is_quick);
+                        state.with_helpers += usize::from(departure == Departure::ToHelper);
+                    });
                 }
             };
-            let placed = Box::pin(bulk.place(open, signer, &left)).await;
+            let placed = Box::pin(bulk.place(open, signer, Flow { is_followed, left: &left })).await;
             let placed = placed.map_err(|error| bulk.fate.get_or_init(|| error.into()));
-            left();
+            left(Departure::ToHolders);
             bulk.unplaced.fetch_sub(len, Ordering::Relaxed);
             bulk.change(|state| {
                 state.under_way -= 1;
+                state.with_helpers -= usize::from(departed.get() == Some(&Departure::ToHelper));
                 placed.into_iter().for_each(|id| state.packer.finished(sequence, id));
             });
         });
         Some(())
     }
 
-    async fn place(
-        &self,
-        open: OpenStripe,
-        signer: pack::Writer,
-        left: &(dyn Fn() + Sync),
-    ) -> Result<StripeId, SessionError> {
+    async fn place(&self, open: OpenStripe, signer: pack::Writer, flow: Flow<'_>) -> Result<StripeId, SessionError> {
         let (now, sweep) = (self.destination.clock.now_ms(), signer.born);
         let coded = self.destination.executor.run(move || open.seal(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.put(&coded.header, &coded.shards, sweep, left).await?;
+        self.destination.put(&coded.header, &coded.shards, sweep, flow).await?;
         Ok(coded.header.id())
     }
 }

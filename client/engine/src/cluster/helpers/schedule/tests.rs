@@ -1,0 +1,128 @@
+//! The schedule on modelled lines, whose stripes share them evenly.
+
+use super::*;
+
+const SHARD: usize = 6_000_000;
+const MBIT: f64 = 125_000.0;
+const STEP: Duration = Duration::from_millis(50);
+
+/// A stripe in the model: the bytes that it has left on its present line, and its helper.
+struct Moving {
+    ticket: Ticket,
+    left: Option<f64>,
+    helper: Option<usize>,
+    is_handed_over: bool,
+    until: Option<Instant>,
+}
+
+fn node(number: usize) -> NodeId {
+    NodeId([number as u8; 32])
+}
+
+/// The time for so many `stripes` of 2+2 from a line of 20 Mbit/s, as a part of that for sending them directly.
+fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
+    let offer = |number| Offer { node: node(number), shards: 2, round_trip: Duration::from_millis(40) };
+    let (offers, began) = (Vec::from_iter((0..helpers.len()).map(offer)), Instant::now());
+    let (mut schedule, mut all, mut now, mut made) = (WriteSchedule::default(), Vec::<Moving>::new(), began, 0);
+    let load = |is_followed| Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed };
+    while made < stripes || !all.is_empty() {
+        if made < stripes && all.len() < 6 && all.iter().filter(|it| !it.is_handed_over).count() < 3 {
+            made += 1;
+            let ticket = schedule.arrive(load(made < stripes), now);
+            all.push(Moving { ticket, left: None, helper: None, is_handed_over: false, until: None });
+        }
+        now += STEP;
+        let line_of = |it: &Moving| it.left.map(|_| it.helper.filter(|_| it.is_handed_over));
+        let lines = Vec::from_iter(all.iter().filter_map(line_of));
+        all.retain_mut(|it| {
+            let Some((left, line)) = it.left.zip(line_of(it)) else {
+                if schedule.may_leave(it.ticket, &offers, now) {
+                    it.helper = schedule.route(it.ticket, &offers, now).map(|node| node.0[0].into());
+                    it.left = Some((SHARD * if it.helper.is_some() { 2 } else { 3 }) as f64);
+                }
+                return true;
+            };
+            let sharers = lines.iter().filter(|other| **other == line).count() as f64;
+            let left = left - line.map_or(20.0, |helper| helpers[helper]) * MBIT * STEP.as_secs_f64() / sharers;
+            it.left = Some(left);
+            if line.is_some() && left > 0.0 && (it.until < Some(now) || schedule.recalls(it.ticket, now)) {
+                schedule.helped(it.ticket, 2, now);
+                (it.left, it.helper) = (Some(2.0 * SHARD as f64), None);
+            } else if left <= 0.0 && line.is_none() && it.helper.is_some() {
+                schedule.left(it.ticket, now);
+                (it.left, it.is_handed_over) = (Some(2.0 * SHARD as f64), true);
+                it.until = Some(now + schedule.patience(&load(true)));
+            } else if left <= 0.0 {
+                schedule.left(it.ticket, now);
+                schedule.helped(it.ticket, 0, now);
+                schedule.forget(it.ticket, now);
+                return false;
+            }
+            true
+        });
+    }
+    assert!(schedule.stripes.is_empty());
+    (now - began).as_secs_f64() * 20.0 * MBIT / (3 * SHARD * stripes) as f64
+}
+
+#[test]
+fn enough_helpers_save_nearly_a_third() {
+    for helpers in [&[20.0, 20.0, 20.0][..], &[1.0, 5.0, 10.0, 20.0], &[10.0, 10.0, 5.0], &[100.0]] {
+        let time = time_beside_direct(60, helpers);
+        assert!(time < 0.76, "{helpers:?}: {time}");
+    }
+}
+
+#[test]
+fn no_helpers_make_a_long_job_slower_by_much() {
+    let rates = [0.2, 1.0, 2.0, 4.0, 8.0, 40.0];
+    for (first, second) in rates.iter().flat_map(|first| rates.map(|second| (*first, second))) {
+        let time = time_beside_direct(60, &[first, second]);
+        assert!(time < 1.05, "{first} and {second}: {time}");
+    }
+}
+
+#[test]
+fn a_short_job_goes_directly() {
+    for stripes in 1..=2 {
+        let time = time_beside_direct(stripes, &[1.0, 20.0]);
+        assert!((0.99..1.03).contains(&time), "{stripes}: {time}");
+    }
+}
+
+/// A schedule that has measured a line of 20 Mbit/s, and the time then.
+fn measured(load: Load) -> (WriteSchedule, Instant) {
+    let (mut schedule, began) = (WriteSchedule::default(), Instant::now());
+    let (ticket, now) = (schedule.arrive(load, began), began + Duration::from_secs_f64(load.direct() as f64 / 2.5e6));
+    schedule.route(ticket, &[], began);
+    schedule.left(ticket, now);
+    schedule.forget(ticket, now);
+    (schedule, now)
+}
+
+#[test]
+fn a_helper_rests_for_its_own_faults_only_and_ever_longer() {
+    let load = Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
+    let (mut schedule, now) = measured(load);
+    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
+    let mut helps = |now, missing| {
+        let before = schedule.arrive(load, now);
+        let ticket = schedule.arrive(load, now);
+        let helper = schedule.route(ticket, &offers, now);
+        schedule.helped(ticket, missing, now);
+        [before, ticket].into_iter().for_each(|ticket| schedule.forget(ticket, now));
+        helper.is_some()
+    };
+    assert_eq!([helps(now, 1), helps(now, 2), helps(now + REST / 2, 0)], [true, true, false]);
+    assert_eq!([helps(now + REST, 2), helps(now + 2 * REST, 0), helps(now + 3 * REST, 0)], [true, false, true]);
+}
+
+#[test]
+fn a_far_helper_saves_nothing_on_a_short_stripe() {
+    let load = Load { data: 2 * SHARD / 10, shard: SHARD / 10, far: 3, is_followed: true };
+    let (mut schedule, now) = measured(load);
+    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::from_millis(200) }];
+    let tickets = [(); 2].map(|()| schedule.arrive(load, now));
+    assert!(tickets.iter().all(|ticket| schedule.may_leave(*ticket, &offers, now)));
+    assert_eq!(schedule.route(tickets[1], &offers, now), None);
+}
