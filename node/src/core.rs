@@ -11,6 +11,7 @@ pub(crate) mod overview;
 mod pause;
 mod record;
 mod stopwatch;
+mod uploads;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -39,6 +40,7 @@ pub use self::pause::{LONGEST_PAUSE_MS, PAUSE};
 use self::record::OwnRecord;
 pub use self::record::Renewal;
 pub(crate) use self::record::is_lost;
+use self::uploads::Uploads;
 use crate::WallClock;
 use crate::config::Config;
 use crate::identity::{Identity, TABLE};
@@ -56,6 +58,7 @@ use crate::policy::failed_audits::FailedAudits;
 use crate::policy::progress::Repair;
 use crate::policy::refusals::Refusals;
 use crate::policy::scores::Scores;
+use crate::policy::sharing::Awaited;
 use crate::policy::situation::Situation;
 use crate::store::Held;
 use crate::store::segments::SegmentStore;
@@ -127,6 +130,8 @@ pub struct Core {
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
     pub alerts: Alerts,
+    pub(crate) awaited: Awaited,
+    pub(crate) uploads: Uploads,
     /// How far each peer is trusted.
     pub scores: Scores,
     /// Shards that peers claimed and did not prove.
@@ -216,6 +221,8 @@ impl Core {
             heads,
             metrics: Metrics::new().map_err(std::io::Error::other)?,
             alerts: Alerts::default(),
+            awaited: Awaited::default(),
+            uploads: Uploads::default(),
             scores: Scores::read(&folder)?,
             failed_audits: FailedAudits::default(),
             refusals: Refusals::default(),

@@ -80,6 +80,12 @@ impl LineEstimate {
         self.end(bytes, usual.min(cost(bytes) as f64 / 2.0), now);
     }
 
+    /// Counts a request of which the caller knows how many bytes have `arrived`.
+    #[doc(hidden)]
+    pub fn ended(&mut self, asked: u64, arrived: u64, now: Duration) {
+        self.end(asked, if arrived < asked { arrived } else { cost(asked) } as f64, now);
+    }
+
     fn end(&mut self, asked: u64, arrived: f64, now: Duration) {
         let waited = self.waited(now);
         let weight = (-waited / MEMORY.as_secs_f64()).exp();

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::Scheme;
+use tokio::time::Instant;
 
 use super::plan::StripeFacts;
 use crate::store::{Held, ShardState, VaultTag};
@@ -69,6 +70,8 @@ pub struct Census {
     /// Some holder has once seen k shards proved, or lists the stripe.
     pub(crate) complete: bool,
     pub(crate) claim: Claim,
+    /// Its writer may be sending the other shards until then.
+    pub(crate) arrives_until: Option<Instant>,
     pub(crate) live: Indices,
     pub(crate) trash: Indices,
     /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
@@ -89,8 +92,21 @@ impl Census {
             place.entry(me).or_default().insert(shard.index);
         }
         let complete = held.iter().any(|shard| shard.complete);
-        let (claim, homes) = (Claim::Unknown, BTreeSet::new());
-        Some(Self { scheme, len, vault, is_ending, complete, claim, live, trash, evicted, asleep, homes })
+        let (claim, homes, arrives_until) = (Claim::Unknown, BTreeSet::new(), None);
+        Some(Self {
+            scheme,
+            len,
+            vault,
+            is_ending,
+            complete,
+            claim,
+            arrives_until,
+            live,
+            trash,
+            evicted,
+            asleep,
+            homes,
+        })
     }
 
     /// Adds a peer's answer, without the indices that the scheme does not have.

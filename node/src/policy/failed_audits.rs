@@ -61,6 +61,7 @@ mod tests {
             vault: VaultTag::default(),
             complete: true,
             claim: Claim::Unknown,
+            arrives_until: None,
             is_ending: false,
             live: (0..3).map(|index| (nodes[index], held(index))).collect(),
             trash: BTreeMap::from([(nodes[3], held(3))]),

@@ -21,8 +21,7 @@ const TAKEOVER_MIN: Duration = Duration::from_secs(15);
 /// find all peers after a start.
 pub const SILENCE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long repair waits for a possible upload. A stripe's shards arrive within seconds of each other, and a look
-/// during a put sees only some.
+/// How long repair waits at least for a possible upload. A look during a put sees only some of the shards.
 pub const UPLOAD_PATIENCE: Duration = Duration::from_secs(10);
 
 /// `repair_lazy_after` is divided by this for a stripe that is close to being lost.

@@ -17,6 +17,9 @@ const TIME_SCALE: u32 = 8;
 const SLOT_BYTES: u64 = 8 << 20;
 pub(crate) const MOST_SLOTS: u32 = 2;
 
+/// A source is slow if another one could deliver so many times before it does.
+const HEDGE: f64 = 3.0;
+
 pub(crate) struct SourceLines {
     began: Instant,
     /// One for each member that was asked. The member table's limit bounds it.
@@ -25,12 +28,16 @@ pub(crate) struct SourceLines {
     least_slots: u32,
     /// That number does not fall before this time.
     careful_until: Instant,
+    /// The seconds that recent repairs have taken for each byte of a shard.
+    pace: Option<f64>,
 }
 
 /// A request for a shard, from [`SourceLines::ask`] until [`SourceLines::end`].
+#[derive(Clone, Copy)]
 pub(crate) struct ShardFetch {
-    node: NodeId,
+    pub(crate) node: NodeId,
     bytes: u64,
+    asked: Instant,
 }
 
 fn unmeasured() -> LineEstimate {
@@ -41,7 +48,7 @@ fn unmeasured() -> LineEstimate {
 
 impl SourceLines {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now }
+        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now, pace: None }
     }
 
     /// How long a node would take for so many further bytes.
@@ -50,15 +57,34 @@ impl SourceLines {
     }
 
     pub(crate) fn ask(&mut self, node: NodeId, bytes: u64, now: Instant) -> ShardFetch {
-        let now = self.scaled(now);
-        self.estimates.entry(node).or_insert_with(unmeasured).asked(bytes, now);
-        ShardFetch { node, bytes }
+        let scaled = self.scaled(now);
+        self.estimates.entry(node).or_insert_with(unmeasured).asked(bytes, scaled);
+        ShardFetch { node, bytes, asked: now }
     }
 
-    pub(crate) fn end(&mut self, fetch: ShardFetch, is_delivered: bool, now: Instant) {
-        let now = self.scaled(now);
-        let end = if is_delivered { LineEstimate::delivered } else { LineEstimate::abandoned };
-        self.estimates.entry(fetch.node).and_modify(|line| end(line, fetch.bytes, now));
+    /// Ends a request, of which so many bytes have `arrived`.
+    pub(crate) fn end(&mut self, fetch: ShardFetch, arrived: u64, now: Instant) {
+        let (now, arrived) = (self.scaled(now), arrived.min(fetch.bytes));
+        self.estimates.entry(fetch.node).and_modify(|line| line.ended(fetch.bytes, arrived, now));
+    }
+
+    /// Whether to ask a `further` node too, as only so many bytes of a `fetch` have `arrived`.
+    pub(crate) fn hedges(&self, fetch: ShardFetch, arrived: u64, further: &NodeId, now: Instant) -> bool {
+        let remains =
+            (now - fetch.asked).as_secs_f64() * fetch.bytes.saturating_sub(arrived) as f64 / arrived.max(1) as f64;
+        remains >= HEDGE * self.delivers_in(further, fetch.bytes, now).as_secs_f64()
+    }
+
+    /// How long a repair with shards of so many `bytes` takes, from its first fetch to its last proof.
+    pub(crate) fn repair_time(&self, bytes: u32) -> Duration {
+        // At first: a fetch and a placement, on a line that two stripes share.
+        Duration::from_secs_f64(f64::from(bytes) * self.pace.unwrap_or(4.0 / HOME_RATE as f64))
+    }
+
+    /// A quick repair counts at once, as it shows what this node can do when its line is idle.
+    pub(crate) fn repaired(&mut self, bytes: u32, took: Duration) {
+        let pace = took.as_secs_f64() / f64::from(bytes.max(1));
+        self.pace = Some(self.pace.map_or(pace, |before| pace.min(1.25 * before)));
     }
 
     /// The slots that a stripe with so many bytes takes while it is repaired.
@@ -97,7 +123,7 @@ mod tests {
         let mut lines = SourceLines::new(began);
         for (node, seconds) in [(fast, 2), (slow, 20)] {
             let fetch = lines.ask(node, SHARD, began);
-            lines.end(fetch, true, after(seconds));
+            lines.end(fetch, SHARD, after(seconds));
         }
         lines.ask(fast, 3 * SHARD, after(80));
         assert!(lines.delivers_in(&fast, SHARD, after(80)) < lines.delivers_in(&slow, SHARD, after(80)));

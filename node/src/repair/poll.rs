@@ -36,6 +36,7 @@ pub(crate) async fn ask(
         if !census.complete {
             census.claim = claim(core, view, census.vault);
         }
+        census.arrives_until = core.uploads.until(stripe, view);
         let nodes = whom(stripe, census.scheme);
         nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
         answers.asked.insert(*stripe, nodes);

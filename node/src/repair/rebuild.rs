@@ -3,13 +3,16 @@
 //! It trusts no peer. Each rebuilt shard is checked against the header, and after a mismatch so are its sources. A
 //! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
 
+mod sources;
+mod turn;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use potluck_proto::blocks::{self, BlockTree};
 use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::{Codec, CodecError};
@@ -21,11 +24,13 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
+use self::sources::download;
+use self::turn::{POLL, Turn};
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
-use crate::policy::budget::{shard_cost, stretch};
+use crate::policy::budget::shard_cost;
 use crate::policy::ledger::Outcome;
 use crate::policy::lines::{MOST_SLOTS, SourceLines};
 use crate::policy::moves::Assessed;
@@ -157,31 +162,56 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let _memory = self.memory.acquire_many(self.slots(&header)).await;
-        let turn = self.fetches.acquire_many(self.slots(&header)).await;
-        // Other repairs may have met refusals meanwhile.
-        let lacks = to_rebuild.len();
-        self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
-        if to_rebuild.len() < lacks {
-            outcome = Outcome::Partly;
-        }
-        if to_rebuild.is_empty() {
-            return outcome;
-        }
-        let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
-        let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
-            Ok(shards) => shards,
-            Err(outcome) => return outcome,
+        let (lacks, mut waited) = (to_rebuild.len(), Duration::ZERO);
+        let (_memory, turn, first) = loop {
+            let memory = self.memory.acquire_many(self.slots(&header)).await;
+            let turn = self.fetches.acquire_many(self.slots(&header)).await;
+            // Other repairs may have met refusals meanwhile.
+            let is_slow = |node: &NodeId| self.slow.is(node);
+            self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, is_slow);
+            if to_rebuild.len() < lacks {
+                outcome = Outcome::Partly;
+            }
+            let Some((index, targets)) = to_rebuild.first() else { return outcome };
+            match self.turn(&header, *index, targets[0], waited).await {
+                Turn::Ours => break (memory, turn, (*index, targets[0])),
+                Turn::Theirs => drop((memory, turn)),
+                Turn::Done => {
+                    changed.insert(targets[0]);
+                    // The next look shows whether that holder has rebuilt the other shards too.
+                    return if lacks > 1 { Outcome::Partly } else { outcome };
+                }
+            }
+            tokio::time::sleep(POLL).await;
+            waited += POLL;
         };
-        drop(turn);
-        // The rebuilt shards match the header, which proves their k sources.
-        let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
-        // They do not prove that its put was acknowledged.
-        let mark = OptionFuture::from((plan.condition != Condition::Unconfirmed).then(|| mark_complete(core, stripe)));
-        match tokio::join!(place, mark).0 {
-            Outcome::Whole => outcome,
-            placed => placed,
+        let started = Instant::now();
+        let is_confirmed = plan.condition != Condition::Unconfirmed;
+        let work = async {
+            let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
+            let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
+                Ok(shards) => shards,
+                Err(outcome) => return outcome,
+            };
+            drop(turn);
+            // The rebuilt shards match the header, which proves their k sources.
+            let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
+            // They do not prove that its put was acknowledged.
+            tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(core, stripe)))).0
+        };
+        let placed = tokio::select! {
+            biased;
+            placed = work => placed,
+            // With several shards, the first may be this node's own work.
+            () = self.overtaken(&header, first), if lacks == 1 && self.is_shared(&header) => {
+                changed.insert(first.1);
+                Outcome::Whole
+            }
+        };
+        if placed == Outcome::Whole && self.is_shared(&header) {
+            self.lines.lock().repaired(header.shard_len, started.elapsed());
         }
+        if placed == Outcome::Whole { outcome } else { placed }
     }
 
     fn slots(&self, header: &SignedHeader) -> u32 {
@@ -229,78 +259,6 @@ impl Round<'_> {
                 wrong.insert((node, index));
             }
         }
-    }
-
-    /// Fetches k distinct shards, skipping the `wrong` ones and trying further holders on failure. Verifies nothing.
-    async fn fetch(
-        &self,
-        header: &Arc<SignedHeader>,
-        wrong: &BTreeSet<(NodeId, usize)>,
-        urgent: bool,
-    ) -> Option<Vec<Sibling>> {
-        let (core, k) = (self.core, header.scheme.k());
-        let shard_len = u64::from(header.shard_len);
-        let now = Instant::now();
-        let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
-        // A relayed shard takes a second member's line too.
-        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()), delivers_in(node));
-        let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
-        sources.retain(|source| !wrong.contains(source));
-        let mut sources = sources.into_iter();
-        let mut waiting = Vec::new();
-        let mut asked: BTreeSet<usize> = BTreeSet::new();
-        let mut got: BTreeMap<usize, Sibling> = BTreeMap::new();
-        let mut calls = FuturesUnordered::new();
-        loop {
-            while got.len() + calls.len() < k {
-                let next = sources.next().or_else(|| waiting.pop());
-                let Some((node, index)) = next else { break };
-                if got.contains_key(&index) {
-                    continue;
-                }
-                // Another holder of an index that is already on its way is kept for later.
-                if !asked.insert(index) && sources.len() > 0 {
-                    waiting.push((node, index));
-                    continue;
-                }
-                let fetch = self.lines.lock().ask(node, shard_len, Instant::now());
-                calls.push(async move {
-                    let shard = self.fetch_one(header, (node, index), urgent).await;
-                    self.lines.lock().end(fetch, shard.is_some(), Instant::now());
-                    (node, index, shard)
-                });
-            }
-            let Some((node, index, shard)) = calls.next().await else { break };
-            match shard {
-                Some(bytes) => {
-                    core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
-                    got.insert(index, Sibling { node, index, bytes });
-                }
-                None => tracing::debug!(from = %node.short(), index, "a sibling could not be fetched"),
-            }
-            if got.len() >= k {
-                return Some(got.into_values().take(k).collect());
-            }
-        }
-        None
-    }
-
-    async fn fetch_one(
-        &self,
-        header: &Arc<SignedHeader>,
-        (node, index): (NodeId, usize),
-        urgent: bool,
-    ) -> Option<Bytes> {
-        let (core, view) = (self.core, self.view);
-        let (stripe, whole) = (header.id(), header.shard_len as usize);
-        if node == view.me {
-            core.pace_for(shard_cost(whole), urgent).await;
-            let shared = core.clone();
-            let read =
-                core.executor.run(move || shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
-            return read.ok()?.ok().map(|read| read.data);
-        }
-        download(core, view, self.slow, header, (node, index), urgent).await
     }
 
     /// Places each rebuilt shard on the first target that takes it. `began` is the start of the repair, for the log.
@@ -385,44 +343,6 @@ async fn rebuild(
         Ok::<_, CodecError>(checked.collect())
     });
     Ok(rebuilt.await??)
-}
-
-/// Fetches a shard from another node. Verifies only its length.
-async fn download(
-    core: &Arc<Core>,
-    view: &View,
-    slow: &Slow,
-    header: &SignedHeader,
-    (node, index): (NodeId, usize),
-    urgent: bool,
-) -> Option<Bytes> {
-    let stripe = header.id();
-    let whole = header.shard_len as usize;
-    let peer = view.peer(&node)?;
-    let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
-    while had < whole {
-        let length = stretch(whole - had, core.since_client());
-        core.pace_for(shard_cost(length), urgent).await;
-        let call = request::Kind::GetShard(wire::GetShard {
-            header_only: false,
-            stripe: Bytes::copy_from_slice(stripe.as_bytes()),
-            index: Some(index as u32),
-            offset: had as u64,
-            length: length as u64,
-        });
-        let asked = Instant::now();
-        let answer = core.endpoint.call(&peer, call, Vec::new(), left).await;
-        left = left.saturating_sub(asked.elapsed());
-        let (_, piece) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
-        if piece.len() != length {
-            tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
-            ask_to_check(core, view, stripe, node, index).await;
-            return None;
-        }
-        had += length;
-        pieces.push(piece);
-    }
-    Some(if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() })
 }
 
 /// Whether a node delivers all of a shard, with the right bytes. That costs less than to rebuild the shard.

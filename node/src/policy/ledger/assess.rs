@@ -19,6 +19,7 @@ use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan
 use crate::policy::reason::{Known, Lack, reason};
 use crate::policy::refusals;
 use crate::policy::scores::Trust;
+use crate::policy::sharing;
 use crate::policy::situation::Situation;
 
 /// What is remembered of a stripe that lacks shards.
@@ -94,6 +95,7 @@ struct Look<'a> {
     is_any_silent: bool,
     is_any_away: bool,
     has_majority: bool,
+    shares_repair: bool,
 }
 
 impl<'a> Look<'a> {
@@ -109,6 +111,7 @@ impl<'a> Look<'a> {
             is_any_silent: grace::silent(members(), view.up.keys().copied(), &heard, at.uptime),
             is_any_away: members().any(|node| !view.is_up(&node)),
             has_majority: view.majority(),
+            shares_repair: sharing::is_known_to_all(&view.table),
             at,
             cause,
             answers,
@@ -326,9 +329,13 @@ impl Ledger {
         let may_sleep = if away { census.scheme.n() } else { asleep };
         let seen = Seen::new(census.scheme, plan.condition, plan.reachable, may_sleep);
         let seen = Seen { away, silent: look.is_any_silent, uploading: case.may_be_uploading, alerted, ..seen };
-        let wait = grace::wait(seen, config.repair_lazy_after);
+        let mut wait = grace::wait(seen, config.repair_lazy_after);
+        if let Some(until) = census.arrives_until.filter(|_| !alerted && !self.locations.was_whole(&stripe)) {
+            wait = wait.max(until.saturating_duration_since(shortage.since));
+        }
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
+            Some(ready) if look.shares_repair && sharing::is_large(census.len) => Some(ready),
             Some(ready) => ready.checked_add(grace::takeover(turn, config.survey_interval)),
             None => shortage.since.checked_add(wait),
         }?;
