@@ -1,6 +1,8 @@
 //! Friends' homes on the simulated network: a node and a line in each, and a device with a default vault in the first.
 
 pub mod reading;
+pub mod repairing;
+pub mod writing;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +15,17 @@ use potluck_proto::wire::admin;
 use tokio::time::Instant;
 
 use crate::cluster::{Device, SimCluster};
-use crate::sim::{NetConfig, Network};
+use crate::sim::{NetConfig, Network, Ports};
 use crate::vaults::{newest, try_store};
 
 /// Bytes per second of each uplink: 20 Mbit/s.
 pub const UPLINK: u64 = 2_500_000;
+
+/// Bytes per second in one Mbit/s.
+pub const MBIT: f64 = 125_000.0;
+
+/// The part of a line's bytes that is left after headers, acknowledgements and padding.
+pub const USEFUL: f64 = 0.93;
 
 /// The way between two homes: a round trip of 40 ms.
 #[must_use]
@@ -47,9 +55,21 @@ pub struct Cost {
 impl Homes {
     /// So many homes, whose nodes have the defaults but for `settings`.
     pub async fn new(network: Network, seed: u64, count: usize, settings: Settings) -> Result<Self> {
+        Self::behind(|_| None, network, seed, count, settings).await
+    }
+
+    /// The same behind the `routers` of these numbers. The first home has none.
+    pub async fn behind(
+        routers: fn(usize) -> Option<Ports>,
+        network: Network,
+        seed: u64,
+        count: usize,
+        settings: Settings,
+    ) -> Result<Self> {
         network.limit_packets(1472);
         let mut cluster =
             SimCluster::found(network, seed, Settings { http: Some(HttpAddress::Off), ..settings }).await?;
+        cluster.routers = routers;
         cluster.grow(count, count).await?;
         let knows_all = |cluster: &SimCluster| {
             let mut views = cluster.running().map(|node| node.core().membership.view());
@@ -57,10 +77,7 @@ impl Homes {
         };
         cluster.until("all know each other", Duration::from_secs(300), knows_all).await?;
         cluster.settled(Duration::from_secs(60)).await?;
-        let token = cluster.invite(true).await?;
-        let Device { environment, folder, ips } = cluster.device(1_000)?;
-        ips.iter().for_each(|ip| cluster.network.move_in(*ip, cluster.ip(0)));
-        let (session, _) = Session::create(&environment, folder, &token, Protection::Bare, None).await?;
+        let session = device_in(&mut cluster, 0).await?;
         let homes = Self { cluster, session };
         (0..count).for_each(|number| homes.set_uplink(number, UPLINK));
         Ok(homes)
@@ -108,4 +125,12 @@ impl Homes {
         work.await?;
         Ok(Cost { seconds: began.elapsed().as_secs_f64(), own: sent(0) - own, others: by_others() - others })
     }
+}
+
+/// A device with a new vault in the home with this number.
+async fn device_in(cluster: &mut SimCluster, home: usize) -> Result<Session> {
+    let token = cluster.invite(true).await?;
+    let Device { environment, folder, ips } = cluster.device(1_000 + home as u64)?;
+    ips.iter().for_each(|ip| cluster.network.move_in(*ip, cluster.ip(home)));
+    Ok(Session::create(&environment, folder, &token, Protection::Bare, None).await?.0)
 }

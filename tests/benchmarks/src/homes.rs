@@ -1,50 +1,52 @@
-//! A first backup and a restore among homes with 20 Mbit/s up, with and without helpers. Time is virtual.
+//! Backups, restores and repair among homes, at the defaults and beside what their lines allow. Time is virtual.
 
-mod reading;
-
-use std::time::Duration;
+pub(super) mod reading;
+pub(super) mod writing;
 
 use anyhow::Result;
-use potluck_node::config::Settings;
-use potluck_proto::human::ByteSize;
-use potluck_tests::homes::{Cost, Homes, between};
+use potluck_tests::homes::repairing;
 use potluck_tests::sim;
-use potluck_tests::vaults::noise;
 
 use super::load::plain;
 use super::{Effort, Figure, Goal};
 
 const SEED: u64 = 7;
 
+/// Uplinks in Mbit/s. The first is the owner's.
+const FIVE: [f64; 5] = [20.0, 20.0, 10.0, 5.0, 1.0];
+
+/// Bytes of files: fifty stripes of the largest kind.
+fn bytes(effort: Effort) -> usize {
+    effort.bytes(700_000_000, 140_000_000) as usize
+}
+
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
-    let (file, mut figures) = (noise(SEED, effort.bytes(300 << 20, 24 << 20) as usize), Vec::new());
-    let mbits = |cost: Cost| file.len() as f64 * 8e-6 / cost.seconds;
-    for count in [5, 8] {
-        let ((helped, restore), (direct, _)) = (among(count, None, &file)?, among(count, Some(ByteSize(0)), &file)?);
-        let figure = |case: &str, value, unit| plain(&format!("{count} homes: {case}"), value, unit);
-        figures.extend([
-            Figure {
-                floor: Some(mbits(direct)),
-                goal: Some(Goal::AtLeast(1.5)),
-                ..figure("backup, beside sending directly", mbits(helped), "Mb/s")
-            },
-            Figure {
-                floor: Some(1.0),
-                goal: Some(Goal::AtMost(1.15)),
-                ..figure("bytes up for each byte", helped.own, "x")
-            },
-            figure("the same without helpers", direct.own, "x"),
-            figure("restore", mbits(restore), "Mb/s"),
-            figure("bytes down for each byte", restore.others, "x"),
-        ]);
+    let parts = [writing::alone, writing::together, writing::households, reading::run, reading::relayed, repair];
+    Ok(parts.iter().map(|part| part(effort)).collect::<Result<Vec<_>>>()?.concat())
+}
+
+pub(super) fn repair(effort: Effort) -> Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    // Several lines work at once here, so it takes more stripes until the start and the end weigh as little.
+    for uplinks in [[20.0, 20.0, 20.0, 1.0], [20.0, 10.0, 5.0, 1.0], [20.0; 4]] {
+        let repair = repairing::repair(sim::seed(SEED), &uplinks, 3 * bytes(effort))?;
+        let time = plain(&format!("repair by {}, beside the limit", listed(&uplinks)), repair.seconds, "s");
+        figures.push(noted(Figure { floor: Some(repair.limit), goal: Some(Goal::AtMost(1.3)), ..time }));
+        figures.push(noted(plain("  bytes sent for each that must be", repair.sent, "x")));
     }
-    figures.extend(reading::run(effort)?);
     Ok(figures)
 }
 
-fn among(count: usize, helper_budget: Option<ByteSize>, file: &[u8]) -> Result<(Cost, Cost)> {
-    sim::run(SEED, between(), Duration::from_secs(86_400), |network| async move {
-        let homes = Homes::new(network, SEED, count, Settings { helper_budget, ..Settings::default() }).await?;
-        Ok((homes.store("file", file).await?, homes.restore("file", file).await?))
-    })
+fn listed(uplinks: &[f64]) -> String {
+    Vec::from_iter(uplinks.iter().map(f64::to_string)).join(", ")
+}
+
+/// Logs a figure at once, as a run takes long.
+fn noted(figure: Figure) -> Figure {
+    tracing::info!(?figure, "measured");
+    figure
+}
+
+fn rate_beside(case: &str, rate: f64, floor: f64, share: f64) -> Figure {
+    noted(Figure { floor: Some(floor), goal: Some(Goal::AtLeast(share)), ..plain(case, rate, "Mb/s") })
 }

@@ -51,7 +51,10 @@ fn main() -> anyhow::Result<ExitCode> {
         _ => {}
     }
     let arguments = Arguments::parse();
-    if let Ok(filter) = EnvFilter::try_from_default_env() {
+    // The simulated network logs by itself, with its own time.
+    if let Ok(filter) = EnvFilter::try_from_default_env()
+        && !arguments.name.starts_with("homes")
+    {
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     }
     if let Some(scheme) = arguments.scheme {

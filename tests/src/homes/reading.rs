@@ -16,13 +16,10 @@ use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use tokio::time::{Instant, sleep};
 
-use super::Homes;
+use super::{Homes, MBIT};
 use crate::cluster::Device;
-use crate::sim::Network;
+use crate::sim::{Household, Network, Ports};
 use crate::vaults::{have_settled, noise};
-
-/// Bytes per second in one Mbit/s.
-const MBIT: f64 = 125_000.0;
 
 /// The largest rate R for which the sum of min(uplink, R/k) is at least R. Each holder has one shard of a stripe.
 #[must_use]
@@ -68,8 +65,19 @@ pub struct Friends {
 impl Friends {
     /// So many friends, whose lines are fast until [`Self::set_uplinks`].
     pub async fn new(network: Network, seed: u64, count: usize) -> Result<Self> {
+        Self::behind(|_| None, network, seed, count).await
+    }
+
+    /// The same where only the first friend can be reached. Its disk is full, so all that it sends is relayed.
+    pub async fn behind_relay(network: Network, seed: u64, count: usize) -> Result<Self> {
+        let friends = Self::behind(|_| Some(Ports::Changed), network, seed, count).await?;
+        friends.homes.cluster.fill(0);
+        Ok(friends)
+    }
+
+    async fn behind(routers: fn(usize) -> Option<Ports>, network: Network, seed: u64, count: usize) -> Result<Self> {
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
-        let mut homes = Homes::new(network, seed, count, settings).await?;
+        let mut homes = Homes::behind(routers, network, seed, count, settings).await?;
         if homes.session.scheme().n() < count {
             // The attainable rate is that of stripes with a shard in each home.
             let k = homes.session.scheme().k();
@@ -118,6 +126,12 @@ impl Friends {
         Ok(())
     }
 
+    /// Lets a friend's household upload.
+    #[must_use]
+    pub fn household(&self, friend: usize) -> Household {
+        self.homes.cluster.network.household(self.homes.cluster.ip(friend))
+    }
+
     /// Runs a job on a new computer, and compares what it has read.
     pub async fn read(&mut self, job: ReadJob) -> Result<ReadResult> {
         self.read_beside(job, async |_| {}).await
@@ -138,7 +152,10 @@ impl Friends {
 
     async fn read_beside(&mut self, job: ReadJob, event: impl AsyncFnOnce(&Homes)) -> Result<ReadResult> {
         self.devices += 1;
-        let Device { environment, folder, .. } = self.homes.cluster.device(2_000 + self.devices)?;
+        let Device { environment, folder, ips } = self.homes.cluster.device(2_000 + self.devices)?;
+        if let Some(ports) = (self.homes.cluster.routers)(self.uplinks.len()) {
+            ips.iter().for_each(|ip| self.homes.cluster.put_behind_router(*ip, ports));
+        }
         let sheet = self.homes.session.recovery_sheet()?;
         let (session, _) = Session::recover(&environment, folder, &sheet, Protection::Bare).await?;
         let state = session.state().await?;

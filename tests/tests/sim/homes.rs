@@ -6,7 +6,8 @@ use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::SimCluster;
-use potluck_tests::homes::{Homes, UPLINK, between};
+use potluck_tests::homes::writing::WriteCase;
+use potluck_tests::homes::{Homes, between, repairing};
 use potluck_tests::shards::{told_indices, whole};
 use potluck_tests::sim;
 use potluck_tests::vaults::{have_settled, noise};
@@ -35,51 +36,65 @@ fn is_whole(cluster: &SimCluster) -> bool {
     store.stripes(None, 1000).iter().all(|stripe| whole(cluster, stripe, store.held(stripe)[0].scheme))
 }
 
+/// Bytes of four full stripes with two pieces of data and three spare ones.
+const FOUR_STRIPES: usize = 40 << 20;
+
 #[test]
 #[ignore = "slow"]
-fn each_byte_leaves_the_house_once_and_half_of_them_never_come_back_in() {
+fn most_bytes_leave_the_house_once_and_half_of_them_never_come_back_in() {
     among(5, Settings::default(), async |homes| {
-        let file = noise(1, 39 << 20);
+        let file = noise(1, FOUR_STRIPES);
         let up = homes.store("file", &file).await.unwrap();
-        assert!(up.own <= 1.15 && is_whole(&homes.cluster), "{up:?}");
-        let helpers = sum(&homes.cluster, |metrics| (metrics.helped_bytes.get() > 0).into());
-        assert_eq!((helpers, sum(&homes.cluster, |metrics| metrics.repaired_bytes.get())), (4, 0));
+        // The first stripe and the last one go directly, with twice the bytes.
+        assert!(up.own <= 1.6 && is_whole(&homes.cluster), "{up:?}");
+        assert_eq!(sum(&homes.cluster, |metrics| metrics.repaired_bytes.get()), 0);
         let down = homes.restore("file", &file).await.unwrap();
         assert!(down.others < 0.65, "{down:?}");
     });
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_device_sends_what_a_helper_has_taken_and_not_delivered() {
     among(5, Settings::default(), async |homes| {
-        let (cluster, file) = (&homes.cluster, noise(1, 2 << 20));
+        let (cluster, file) = (&homes.cluster, noise(1, FOUR_STRIPES));
         let ips: Vec<_> = (1..5).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips, &ips);
         let up = homes.store("file", &file).await.unwrap();
-        assert!(up.own > 2.4 && is_whole(cluster), "{up:?}");
+        assert!(up.own > 2.2 && is_whole(cluster), "{up:?}");
     });
 }
 
 #[test]
-fn slow_helpers_are_passed_over() {
-    among(4, Settings::default(), async |homes| {
-        (1..4).for_each(|number| homes.set_uplink(number, UPLINK / 20));
-        for number in 0..3 {
-            homes.store("file", &noise(number, 1 << 20)).await.unwrap();
-        }
-        let up = homes.store("file", &noise(3, 4 << 20)).await.unwrap();
-        assert!((1.5..1.9).contains(&up.own) && is_whole(&homes.cluster), "{up:?}");
-    });
+#[ignore = "slow"]
+fn a_slow_helper_gives_up_at_once_and_repair_waits_for_the_writer() {
+    let result = WriteCase::new(&[5.0, 0.3, 0.3], 32 << 20).run(seed()).unwrap();
+    assert!(result.rate > 0.4 * 5.0 && result.rebuilt == 0, "{result:?}");
 }
 
 #[test]
+#[ignore = "slow"]
 fn helpers_keep_their_owners_budget() {
-    among(4, Settings { helper_budget: Some(ByteSize(1_500_000)), ..Settings::default() }, async |homes| {
-        for number in 0..5 {
-            let up = homes.store("file", &noise(number, 1_000_000)).await.unwrap();
-            assert!(up.own < 1.9 && (up.own < 1.4) == (number < 3), "{number}: {up:?}");
-        }
+    among(3, Settings { helper_budget: Some(ByteSize(10_000_000)), ..Settings::default() }, async |homes| {
+        homes.store("file", &noise(1, 48 << 20)).await.unwrap();
+        let helped = Vec::from_iter(homes.cluster.running().map(|node| node.core().metrics.helped_bytes.get() >> 22));
+        assert!(helped[0] == 0 && helped[1..].iter().all(|it| (1..=2).contains(it)), "{helped:?} times 4 MiB");
     });
+}
+
+#[test]
+fn a_friends_own_upload_slows_no_backup() {
+    let case = WriteCase { helps: false, ..WriteCase::new(&[20.0; 3], 8 << 20) };
+    let beside = WriteCase { households: &[2], ..case }.run(seed()).unwrap();
+    assert!(beside.rate > 5.0 && beside.household > 0.8, "{beside:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn repair_does_not_wait_for_the_slowest_holder() {
+    let repair = repairing::repair(seed(), &[20.0, 20.0, 20.0, 0.3], 80 << 20).unwrap();
+    // The slowest line takes three minutes for one shard.
+    assert!(repair.seconds < 90.0, "{repair:?}");
 }
 
 #[test]

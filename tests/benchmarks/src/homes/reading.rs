@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use potluck_tests::homes::between;
 use potluck_tests::homes::reading::{Friends, ReadJob, ReadResult};
+use potluck_tests::homes::{MBIT, USEFUL, between};
 use potluck_tests::sim;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::time::Instant;
 
-use super::SEED;
-use crate::load::{bounded, plain};
-use crate::{Effort, Figure, Goal};
+use super::{FIVE, SEED, rate_beside};
+use crate::load::bounded;
+use crate::{Effort, Figure};
 
 /// Uplinks in Mbit/s. A node with 0 is asleep.
-const FIVE: [f64; 5] = [20.0, 20.0, 10.0, 5.0, 1.0];
 const EIGHT: [f64; 8] = [40.0, 20.0, 10.0, 10.0, 5.0, 1.0, 0.0, 0.0];
 const EIGHT_EQUAL: [f64; 8] = [20.0, 20.0, 20.0, 20.0, 20.0, 20.0, 0.0, 0.0];
 
-pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
+pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let bytes = effort.bytes(450_000_000, 150_000_000);
     let all = [
         among(5, async |friends| photos_among_five(friends, bytes).await)?,
@@ -29,17 +29,30 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     Ok(all.concat())
 }
 
+/// A restore through a relay that sends 40 Mbit/s, alone and beside the relay's household.
+pub(crate) fn relayed(effort: Effort) -> Result<Vec<Figure>> {
+    const RELAY: f64 = 40.0;
+    let (seed, bytes) = (sim::seed(SEED), effort.bytes(300_000_000, 60_000_000));
+    sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
+        let mut friends = Friends::behind_relay(network, seed, 4).await?;
+        store_photos(&friends, bytes).await?;
+        friends.set_uplinks(&[RELAY, 20.0, 20.0, 20.0]).await?;
+        let alone = friends.read(ReadJob::Restore).await?.rate;
+        let (household, began) = (friends.household(0), Instant::now());
+        friends.read(ReadJob::Restore).await?;
+        let kept = household.bytes() as f64 / MBIT / began.elapsed().as_secs_f64();
+        Ok(vec![
+            rate_beside("a restore through a relay, beside the limit", alone, RELAY * USEFUL, 0.7),
+            rate_beside("  the relay's household meanwhile, beside its line", kept, RELAY, 0.8),
+        ])
+    })
+}
+
 fn among(count: usize, scenario: impl AsyncFnOnce(Friends) -> Result<Vec<Figure>>) -> Result<Vec<Figure>> {
     let seed = sim::seed(SEED);
     sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
         scenario(Friends::new(network, seed, count).await?).await
     })
-}
-
-fn rate_beside(case: &str, rate: f64, floor: f64, share: f64) -> Figure {
-    let figure = Figure { floor: Some(floor), goal: Some(Goal::AtLeast(share)), ..plain(case, rate, "Mb/s") };
-    tracing::info!(?figure, "measured");
-    figure
 }
 
 fn beside_attainable(case: &str, read: ReadResult, share: f64) -> [Figure; 2] {

@@ -1,0 +1,110 @@
+//! First backups from homes with unequal uplinks, beside the rate that the lines allow.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use potluck::session::Session;
+use potluck_node::config::Settings;
+use potluck_proto::human::ByteSize;
+use tokio::time::{Instant, sleep};
+
+use super::{Homes, MBIT, USEFUL, device_in};
+use crate::shards::whole;
+use crate::sim::{self, NetConfig};
+use crate::vaults::{have_settled, noise, try_store};
+
+/// A backup in a club with the default scheme.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteCase<'a> {
+    /// In Mbit/s. The first is the owner's.
+    pub uplinks: &'a [f64],
+    /// Between two homes.
+    pub round_trip: Duration,
+    /// Of files, for each writer.
+    pub bytes: usize,
+    /// The nodes help, as by default.
+    pub helps: bool,
+    /// All members back up at once.
+    pub is_together: bool,
+    /// The homes whose households fill their uplinks meanwhile. They pause until then.
+    pub households: &'a [usize],
+}
+
+/// What a [`WriteCase`] has reached.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteResult {
+    /// The files' bytes of one writer by the mean time of all, in Mbit/s.
+    pub rate: f64,
+    /// The [`limit`] for the first writer alone.
+    pub limit: f64,
+    /// Bytes on the first uplink, with all headers, for each byte of its files.
+    pub sent: f64,
+    /// Shards that repair has rebuilt, although no machine was lost.
+    pub rebuilt: u64,
+    /// The least part of its line that a household has got; 1 if there is none.
+    pub household: f64,
+}
+
+/// The greatest rate of files in a scheme with this `k`, if `far` shards of a stripe leave the first of the `uplinks`.
+///
+/// A byte that goes through a helper takes the own uplink once, and the helpers' (far - 1) / k times. One that goes
+/// directly takes the own far / k times.
+#[must_use]
+pub fn limit(uplinks: &[f64], k: f64, far: f64) -> f64 {
+    let helped = uplinks[0].min(uplinks[1..].iter().sum::<f64>() * k / (far - 1.0));
+    USEFUL * (helped + (uplinks[0] - helped) * k / far)
+}
+
+impl<'a> WriteCase<'a> {
+    /// One writer on quiet lines, at 40 ms.
+    #[must_use]
+    pub fn new(uplinks: &'a [f64], bytes: usize) -> Self {
+        let round_trip = Duration::from_millis(40);
+        Self { uplinks, round_trip, bytes, helps: true, is_together: false, households: &[] }
+    }
+
+    /// Runs it in virtual time, and checks that all stripes are whole.
+    pub fn run(self, seed: u64) -> Result<WriteResult> {
+        let way = NetConfig { latency: self.round_trip / 2, ..NetConfig::perfect() };
+        sim::run(seed, way, Duration::from_secs(86_400), |network| async move {
+            let settings = Settings { helper_budget: (!self.helps).then_some(ByteSize(0)), ..Settings::default() };
+            let mut homes = Homes::new(network, seed, self.uplinks.len(), settings).await?;
+            let mut writers = vec![homes.session.clone()];
+            for home in (1..self.uplinks.len()).filter(|_| self.is_together) {
+                writers.push(device_in(&mut homes.cluster, home).await?);
+            }
+            homes.cluster.until("the replicas settle", Duration::from_secs(300), have_settled).await?;
+            self.uplinks.iter().enumerate().for_each(|(home, rate)| homes.set_uplink(home, (rate * MBIT) as u64));
+            self.measure(&homes, &writers).await
+        })
+    }
+
+    async fn measure(self, homes: &Homes, writers: &[Session]) -> Result<WriteResult> {
+        let (cluster, files) = (&homes.cluster, &BTreeMap::from([("file", noise(1, self.bytes))]));
+        let flows = Vec::from_iter(self.households.iter().map(|home| cluster.network.household(cluster.ip(*home))));
+        let began = Instant::now();
+        let back_up = |session| async move { try_store(session, files).await.map(|()| began.elapsed().as_secs_f64()) };
+        let seconds = try_join_all(writers.iter().map(back_up)).await?.iter().sum::<f64>() / writers.len() as f64;
+        let sent = cluster.network.passed(cluster.ip(0)).bytes as f64 / self.bytes as f64;
+        let lines = self.households.iter().map(|home| self.uplinks[*home] * MBIT * began.elapsed().as_secs_f64());
+        let household = flows.into_iter().zip(lines).map(|(flow, line)| flow.bytes() as f64 / line).fold(1.0, f64::min);
+
+        // Repairs that have begun take this long to show.
+        sleep(Duration::from_secs(120)).await;
+        for stripe in cluster.store(0).stripes(None, usize::MAX) {
+            let scheme = cluster.store(0).held(&stripe).first().context("no shard")?.scheme;
+            ensure!(whole(cluster, &stripe, scheme), "{stripe} lacks shards");
+        }
+        let (scheme, count) = (homes.session.scheme(), self.uplinks.len() as f64);
+        Ok(WriteResult {
+            rate: self.bytes as f64 / MBIT / seconds,
+            // The own node holds its even part of the shards.
+            limit: limit(self.uplinks, scheme.k() as f64, scheme.n() as f64 * (count - 1.0) / count),
+            sent,
+            rebuilt: cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum(),
+            household,
+        })
+    }
+}
