@@ -24,7 +24,8 @@ fn the_work_follows_what_has_changed() {
         let look = family.look_after_deletion().await.unwrap();
         assert!(look.requests <= 200, "{look:?}");
         let (photos, bytes) = family.night(2).await.unwrap();
-        assert!(photos.bytes <= bytes * 12 / 10 + 1_000_000, "{photos:?}");
+        // So few stripes end soonest without a helper, so the parity leaves the house too.
+        assert!(photos.bytes <= bytes * 22 / 10 + 1_000_000, "{photos:?}");
         let (_, read_again) = family.resumed_restore().await.unwrap();
         assert!(read_again <= FILES / 100 / 10, "{read_again} files were read again");
         family.hasty_look_without_catalog().await.unwrap();
