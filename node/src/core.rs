@@ -58,7 +58,6 @@ use crate::policy::failed_audits::FailedAudits;
 use crate::policy::progress::Repair;
 use crate::policy::refusals::Refusals;
 use crate::policy::scores::Scores;
-use crate::policy::sharing::Awaited;
 use crate::policy::situation::Situation;
 use crate::store::Held;
 use crate::store::segments::SegmentStore;
@@ -130,7 +129,6 @@ pub struct Core {
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
     pub alerts: Alerts,
-    pub(crate) awaited: Awaited,
     pub(crate) uploads: Uploads,
     /// How far each peer is trusted.
     pub scores: Scores,
@@ -221,7 +219,6 @@ impl Core {
             heads,
             metrics: Metrics::new().map_err(std::io::Error::other)?,
             alerts: Alerts::default(),
-            awaited: Awaited::default(),
             uploads: Uploads::default(),
             scores: Scores::read(&folder)?,
             failed_audits: FailedAudits::default(),

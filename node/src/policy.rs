@@ -19,7 +19,6 @@ pub(crate) mod refresh;
 pub mod refusals;
 pub mod rota;
 pub mod scores;
-pub(crate) mod sharing;
 pub mod situation;
 pub(crate) mod speed;
 

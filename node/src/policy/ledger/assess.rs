@@ -19,7 +19,6 @@ use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan
 use crate::policy::reason::{Known, Lack, reason};
 use crate::policy::refusals;
 use crate::policy::scores::Trust;
-use crate::policy::sharing;
 use crate::policy::situation::Situation;
 
 /// What is remembered of a stripe that lacks shards.
@@ -95,7 +94,6 @@ struct Look<'a> {
     is_any_silent: bool,
     is_any_away: bool,
     has_majority: bool,
-    shares_repair: bool,
 }
 
 impl<'a> Look<'a> {
@@ -111,7 +109,6 @@ impl<'a> Look<'a> {
             is_any_silent: grace::silent(members(), view.up.keys().copied(), &heard, at.uptime),
             is_any_away: members().any(|node| !view.is_up(&node)),
             has_majority: view.majority(),
-            shares_repair: sharing::is_known_to_all(&view.table),
             at,
             cause,
             answers,
@@ -335,7 +332,6 @@ impl Ledger {
         }
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
-            Some(ready) if look.shares_repair && sharing::is_large(census.len) => Some(ready),
             Some(ready) => ready.checked_add(grace::takeover(turn, config.survey_interval)),
             None => shortage.since.checked_add(wait),
         }?;

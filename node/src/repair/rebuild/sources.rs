@@ -16,12 +16,14 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::policy::budget::{shard_cost, stretch};
 use crate::policy::lines::ShardFetch;
-use crate::policy::sharing;
 use crate::repair::challenge::ask_to_check;
 use crate::store::{Check, ShardKey};
 
 /// How often a fetch looks for a slow source.
 const LOOK: Duration = Duration::from_secs(2);
+
+/// A smaller shard costs calls and seeks rather than time on a line.
+const LARGE: u32 = 1 << 20;
 
 /// With fewer bytes from its source, a request may still wait for this node's own budget.
 const FLOWING: u64 = 16 << 10;
@@ -91,7 +93,7 @@ impl Round<'_> {
                 calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
             }
             let Ok(ended) = timeout(LOOK, calls.next()).await else {
-                if let Some((further, _)) = sources.as_slice().first().filter(|_| sharing::is_large(header.shard_len)) {
+                if let Some((further, _)) = sources.as_slice().first().filter(|_| header.shard_len >= LARGE) {
                     let mut running = owed.values_mut().filter(|it| !it.is_hedged && it.fetch.node != self.view.me);
                     let is_slow = |it: &&mut Owed<'_>| {
                         let arrived = it.arrived();
