@@ -36,6 +36,9 @@ pub struct Consequences {
     /// estimate while a machine is silent, or while the others keep their copies of a new machine's shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_scheme: Option<String>,
+    /// The scheme that comes instead if an eighth more is stored by then. Vetting takes weeks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fuller_scheme: Option<String>,
     /// How many machines new data may lose.
     pub losses: usize,
     /// The same before the change.
@@ -118,6 +121,9 @@ impl Club {
         Consequences {
             scheme: after.scheme().to_string(),
             later_scheme: after.scheme_with_less_data().map(|scheme| scheme.to_string()),
+            fuller_scheme: Some(self.scheme_with_more_data(changes))
+                .filter(|scheme| *scheme != after.scheme())
+                .map(|scheme| scheme.to_string()),
             losses: after.scheme().m(),
             losses_before: self.scheme().m(),
             members,
@@ -132,11 +138,25 @@ impl Club {
     fn scheme_with_less_data(&self) -> Option<Scheme> {
         let mut club = self.has_better_scheme().then(|| self.clone())?;
         (0..5).find_map(|_| {
-            club.members.iter_mut().for_each(|member| member.account.taken_bytes -= member.account.taken_bytes / 8);
-            club.machines.values_mut().for_each(|machine| machine.held -= machine.held / 8);
+            club.scale_data(|bytes| bytes - bytes / 8);
             club.move_if_harmless();
             Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
         })
+    }
+
+    fn scheme_with_more_data(&self, changes: &[Change]) -> Scheme {
+        let mut club = self.clone();
+        club.scale_data(|bytes| bytes.saturating_add(bytes / 8));
+        club.apply(changes);
+        club.scheme()
+    }
+
+    fn scale_data(&mut self, scale: fn(u64) -> u64) {
+        for member in &mut self.members {
+            member.account.taken_bytes = scale(member.account.taken_bytes);
+            member.spread.values_mut().for_each(|bytes| *bytes = scale(*bytes));
+        }
+        self.machines.values_mut().for_each(|machine| machine.held = scale(machine.held));
     }
 
     /// Whether what is stored fits on the machines of an `other` club.
@@ -160,7 +180,9 @@ impl Club {
         offers.find(|offer| {
             // No real zone has a line break.
             let join = |number| Change::Join { zone: format!("\n{number}"), capacity: offer.bytes };
-            self.is_recorded && self.foresee(&Vec::from_iter((0..offer.machines).map(join))).losses > self.scheme().m()
+            let mut after = self.clone();
+            after.apply(&Vec::from_iter((0..offer.machines).map(join)));
+            self.is_recorded && after.scheme().m() > self.scheme().m()
         })
     }
 

@@ -452,3 +452,15 @@ fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
     assert_eq!(foresee(100), ("2+2".into(), None));
     assert_eq!(foresee(150), ("1+2".into(), Some("2+2".into())));
 }
+
+#[test]
+fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
+    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
+    let previews = Vec::from_iter((80..160).map(|gigabytes| {
+        club.members[0].account.taken_bytes = gigabytes * GB;
+        club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }])
+    }));
+    let turn = previews.windows(2).find(|pair| pair[0].scheme != pair[1].scheme).unwrap();
+    assert_eq!(turn[0].fuller_scheme.as_ref(), Some(&turn[1].scheme));
+    assert_eq!(previews[0].fuller_scheme, None);
+}

@@ -40,6 +40,9 @@ impl fmt::Display for Consequences {
                 write!(f, "  New data survives the loss of {machines}{change} (scheme {}).", self.scheme)?;
             }
         }
+        if let Some(fuller) = &self.fuller_scheme {
+            write!(f, "\n  If the members store somewhat more by then, the scheme is {fuller} instead.")?;
+        }
         if let Some(later) = &self.later_scheme {
             write!(f, "\n  If the members come to store less, the club moves on to {later} by itself.")?;
         }

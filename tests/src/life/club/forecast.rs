@@ -96,7 +96,7 @@ impl ClubLife {
             .get_mut(&self.step)
             .into_iter()
             .for_each(|change| *change += &format!(": {scheme}"));
-        if forecast.later_scheme == Some(scheme.to_string()) {
+        if [&forecast.later_scheme, &forecast.fuller_scheme].contains(&&Some(scheme.to_string())) {
             // The preview has no rooms for that one.
             return Ok(rooms);
         }

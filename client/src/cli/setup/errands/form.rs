@@ -92,6 +92,9 @@ impl Form {
             0 => "New backups will have no spare copy.".into(),
             _ => format!("New backups will survive the loss of {}{change}.", human::count(*losses as u64, "machine")),
         });
+        let fuller = consequences.fuller_scheme.as_ref();
+        self =
+            self.say_all(fuller.map(|it| format!("If somewhat more is stored by then, the scheme is {it} instead.")));
         let later = consequences.later_scheme.as_ref();
         self = self.say_all(later.map(|later| format!("If less is stored, the club moves on to the scheme {later}.")));
         for member in members {
