@@ -58,6 +58,7 @@ use crate::policy::failed_audits::FailedAudits;
 use crate::policy::progress::Repair;
 use crate::policy::refusals::Refusals;
 use crate::policy::scores::Scores;
+use crate::policy::sharing::Awaited;
 use crate::policy::situation::Situation;
 use crate::store::Held;
 use crate::store::segments::SegmentStore;
@@ -129,6 +130,7 @@ pub struct Core {
     pub metrics: Metrics,
     /// Stripes that need a look out of turn.
     pub alerts: Alerts,
+    pub(crate) awaited: Awaited,
     pub(crate) uploads: Uploads,
     /// How far each peer is trusted.
     pub scores: Scores,
@@ -219,6 +221,7 @@ impl Core {
             heads,
             metrics: Metrics::new().map_err(std::io::Error::other)?,
             alerts: Alerts::default(),
+            awaited: Awaited::default(),
             uploads: Uploads::default(),
             scores: Scores::read(&folder)?,
             failed_audits: FailedAudits::default(),

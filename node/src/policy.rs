@@ -19,6 +19,7 @@ pub(crate) mod refresh;
 pub mod refusals;
 pub mod rota;
 pub mod scores;
+pub(crate) mod sharing;
 pub mod situation;
 pub(crate) mod speed;
 

@@ -122,6 +122,7 @@ async fn answer(
         Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(core, caller, call).await?),
         Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(core, caller, call).await?),
         Kind::Alert(call) => reply::Kind::Alert(shards::alert(core, caller, call).await?),
+        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::rebuilding(core, node_of(caller)?, &call)?),
         Kind::ReadHeads(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {

@@ -14,9 +14,10 @@ pub use messages::{
     GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
     HoldingsReply, Introduce, Introduced, Knock, Knocked, LastBackup, LastBackups, LastBackupsReply, Loss, Margin,
     Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
-    PutShardReply, Ranges, Reach, ReadHeads, Redeem, Redeemed, ReplicaList, Reply, Request, RollCall, Share, Short,
-    Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus, Succeed, Summon, Summoned, Table,
-    VaultBytes, VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach, reply, request, short,
+    PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed, ReplicaList, Reply,
+    Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus,
+    Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach,
+    reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

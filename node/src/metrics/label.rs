@@ -201,7 +201,7 @@ impl Call {
         match request {
             Some(Kind::Hello(_)) => Self::Hello,
             Some(Kind::Redeem(_) | Kind::Claim(_) | Kind::Parcel(_) | Kind::Succeed(_)) => Self::Redeem,
-            Some(Kind::Alert(_)) => Self::Alert,
+            Some(Kind::Alert(_) | Kind::Rebuilding(_)) => Self::Alert,
             Some(Kind::ProveShard(_)) => Self::ProveShard,
             Some(Kind::Members(_)) => Self::Members,
             Some(Kind::PutShard(_)) => Self::PutShard,

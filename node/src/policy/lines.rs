@@ -28,6 +28,8 @@ pub(crate) struct SourceLines {
     least_slots: u32,
     /// That number does not fall before this time.
     careful_until: Instant,
+    /// The seconds that recent repairs have taken for each byte of a shard.
+    pace: Option<f64>,
 }
 
 /// A request for a shard, from [`SourceLines::ask`] until [`SourceLines::end`].
@@ -46,7 +48,7 @@ fn unmeasured() -> LineEstimate {
 
 impl SourceLines {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now }
+        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now, pace: None }
     }
 
     /// How long a node would take for so many further bytes.
@@ -71,6 +73,18 @@ impl SourceLines {
         let remains =
             (now - fetch.asked).as_secs_f64() * fetch.bytes.saturating_sub(arrived) as f64 / arrived.max(1) as f64;
         remains >= HEDGE * self.delivers_in(further, fetch.bytes, now).as_secs_f64()
+    }
+
+    /// How long a repair with shards of so many `bytes` takes, from its first fetch to its last proof.
+    pub(crate) fn repair_time(&self, bytes: u32) -> Duration {
+        // At first: a fetch and a placement, on a line that two stripes share.
+        Duration::from_secs_f64(f64::from(bytes) * self.pace.unwrap_or(4.0 / HOME_RATE as f64))
+    }
+
+    /// A quick repair counts at once, as it shows what this node can do when its line is idle.
+    pub(crate) fn repaired(&mut self, bytes: u32, took: Duration) {
+        let pace = took.as_secs_f64() / f64::from(bytes.max(1));
+        self.pace = Some(self.pace.map_or(pace, |before| pace.min(1.25 * before)));
     }
 
     /// The slots that a stripe with so many bytes takes while it is repaired.

@@ -61,7 +61,9 @@ impl World {
         let mut table = MemberTable::new(cluster.public().into());
         for key in (1..=nodes).map(|seed| SecretKey::from_seed(&[seed; 32])) {
             let cert = MemberCert::issue(&cluster, key.public().into(), "", 0, 0);
-            let (addresses, software, left, leaving, full, fill) = Default::default();
+            let (addresses, left, leaving, full, fill) = Default::default();
+            // Beside such nodes the holders take over in turn, also if the shards are large.
+            let software = "potluck 0.5.0".into();
             let record = MemberRecord {
                 cert,
                 generation: 1,

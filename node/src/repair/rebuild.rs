@@ -4,6 +4,7 @@
 //! shard counts as placed, and a copy is dropped, only after the new holder has proved a random block.
 
 mod sources;
+mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -24,6 +25,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::sources::download;
+use self::turn::{POLL, Turn};
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
 use crate::core::Core;
 use crate::membership::View;
@@ -160,31 +162,56 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let _memory = self.memory.acquire_many(self.slots(&header)).await;
-        let turn = self.fetches.acquire_many(self.slots(&header)).await;
-        // Other repairs may have met refusals meanwhile.
-        let lacks = to_rebuild.len();
-        self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, |node| self.slow.is(node));
-        if to_rebuild.len() < lacks {
-            outcome = Outcome::Partly;
-        }
-        if to_rebuild.is_empty() {
-            return outcome;
-        }
-        let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
-        let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
-            Ok(shards) => shards,
-            Err(outcome) => return outcome,
+        let (lacks, mut waited) = (to_rebuild.len(), Duration::ZERO);
+        let (_memory, turn, first) = loop {
+            let memory = self.memory.acquire_many(self.slots(&header)).await;
+            let turn = self.fetches.acquire_many(self.slots(&header)).await;
+            // Other repairs may have met refusals meanwhile.
+            let is_slow = |node: &NodeId| self.slow.is(node);
+            self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, is_slow);
+            if to_rebuild.len() < lacks {
+                outcome = Outcome::Partly;
+            }
+            let Some((index, targets)) = to_rebuild.first() else { return outcome };
+            match self.turn(&header, *index, targets[0], waited).await {
+                Turn::Ours => break (memory, turn, (*index, targets[0])),
+                Turn::Theirs => drop((memory, turn)),
+                Turn::Done => {
+                    changed.insert(targets[0]);
+                    // The next look shows whether that holder has rebuilt the other shards too.
+                    return if lacks > 1 { Outcome::Partly } else { outcome };
+                }
+            }
+            tokio::time::sleep(POLL).await;
+            waited += POLL;
         };
-        drop(turn);
-        // The rebuilt shards match the header, which proves their k sources.
-        let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
-        // They do not prove that its put was acknowledged.
-        let mark = OptionFuture::from((plan.condition != Condition::Unconfirmed).then(|| mark_complete(core, stripe)));
-        match tokio::join!(place, mark).0 {
-            Outcome::Whole => outcome,
-            placed => placed,
+        let started = Instant::now();
+        let is_confirmed = plan.condition != Condition::Unconfirmed;
+        let work = async {
+            let wanted: Vec<usize> = to_rebuild.iter().map(|(index, _)| *index).collect();
+            let shards = match self.fetch_and_rebuild(&header, &wanted, urgent).await {
+                Ok(shards) => shards,
+                Err(outcome) => return outcome,
+            };
+            drop(turn);
+            // The rebuilt shards match the header, which proves their k sources.
+            let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
+            // They do not prove that its put was acknowledged.
+            tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(core, stripe)))).0
+        };
+        let placed = tokio::select! {
+            biased;
+            placed = work => placed,
+            // With several shards, the first may be this node's own work.
+            () = self.overtaken(&header, first), if lacks == 1 && self.is_shared(&header) => {
+                changed.insert(first.1);
+                Outcome::Whole
+            }
+        };
+        if placed == Outcome::Whole && self.is_shared(&header) {
+            self.lines.lock().repaired(header.shard_len, started.elapsed());
         }
+        if placed == Outcome::Whole { outcome } else { placed }
     }
 
     fn slots(&self, header: &SignedHeader) -> u32 {

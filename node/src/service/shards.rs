@@ -2,6 +2,7 @@
 //! every byte anyway, and reports damage.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::blocks;
@@ -11,6 +12,7 @@ use potluck_proto::proof;
 use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
 use potluck_proto::transport::{Answer, Caller, Role};
 use potluck_proto::wire::{self, Code, reply};
+use tokio::time::Instant;
 
 use super::device_of;
 use super::quota;
@@ -134,6 +136,20 @@ pub(super) async fn put(
         Ok(stored)
     });
     Ok(wire::PutShardReply { already: !stored.await? })
+}
+
+/// Tells a `node` whether it should rebuild a shard for this one.
+pub(super) fn rebuilding(
+    core: &Core,
+    node: NodeId,
+    call: &wire::Rebuilding,
+) -> Result<wire::RebuildingReply, wire::Error> {
+    let (stripe, index) = (wire::id("stripe", &call.stripe)?, call.index as usize);
+    let is_held = live_indices(&core.store.held(&stripe)).any(|held| held == index);
+    let takes = Duration::from_millis(call.takes_ms.into());
+    // The caller may know that the held shard is damaged.
+    let is_awaited = !core.awaited.assign((stripe, index), node, takes, Instant::now());
+    Ok(wire::RebuildingReply { is_held, is_awaited })
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.

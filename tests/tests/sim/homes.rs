@@ -7,7 +7,7 @@ use potluck_node::metrics::Metrics;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::SimCluster;
 use potluck_tests::homes::writing::WriteCase;
-use potluck_tests::homes::{Homes, between};
+use potluck_tests::homes::{Homes, between, repairing};
 use potluck_tests::shards::{told_indices, whole};
 use potluck_tests::sim;
 use potluck_tests::vaults::{have_settled, noise};
@@ -87,6 +87,14 @@ fn a_friends_own_upload_slows_no_backup() {
     let case = WriteCase { helps: false, ..WriteCase::new(&[20.0; 3], 8 << 20) };
     let beside = WriteCase { households: &[2], ..case }.run(seed()).unwrap();
     assert!(beside.rate > 5.0 && beside.household > 0.8, "{beside:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn repair_does_not_wait_for_the_slowest_holder() {
+    let repair = repairing::repair(seed(), &[20.0, 20.0, 20.0, 0.3], 80 << 20).unwrap();
+    // The slowest line takes three minutes for one shard.
+    assert!(repair.seconds < 90.0, "{repair:?}");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use crate::policy::plan::{Condition, Hindrance, Plan, StripeFacts, holders, plan
 use crate::policy::reason::{Known, Lack, reason};
 use crate::policy::refusals;
 use crate::policy::scores::Trust;
+use crate::policy::sharing;
 use crate::policy::situation::Situation;
 
 /// What is remembered of a stripe that lacks shards.
@@ -94,6 +95,7 @@ struct Look<'a> {
     is_any_silent: bool,
     is_any_away: bool,
     has_majority: bool,
+    shares_repair: bool,
 }
 
 impl<'a> Look<'a> {
@@ -109,6 +111,7 @@ impl<'a> Look<'a> {
             is_any_silent: grace::silent(members(), view.up.keys().copied(), &heard, at.uptime),
             is_any_away: members().any(|node| !view.is_up(&node)),
             has_majority: view.majority(),
+            shares_repair: sharing::is_known_to_all(&view.table),
             at,
             cause,
             answers,
@@ -332,6 +335,9 @@ impl Ledger {
         }
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
+            Some(ready) if look.shares_repair && sharing::is_large(census.len) => {
+                ready.checked_add(sharing::takeover(turn))
+            }
             Some(ready) => ready.checked_add(grace::takeover(turn, config.survey_interval)),
             None => shortage.since.checked_add(wait),
         }?;

@@ -80,7 +80,10 @@ impl Survey<'_> {
         }
         let batch = Arc::new(RepairBatch::new(self.look(stripes, Cause::Repair).await));
         self.ledger.moves(&core.situation(), &batch.found, Cause::Repair, false);
-        for (stripe, plan) in batch.found.plans.clone() {
+        // The queue's order differs between nodes, so they seldom want the same stripe at once.
+        let mut plans = batch.found.plans.clone();
+        plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
+        for (stripe, plan) in plans {
             if let Some(waited) = self.ledger.short_for(&stripe, Instant::now()) {
                 core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }

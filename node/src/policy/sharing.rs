@@ -1,0 +1,85 @@
+//! Shares the repair of large shards among all holders, so that each does as much as its line allows.
+//!
+//! Every holder queues such a stripe, its own ones first. Before it fetches anything, it tells the shard's new holder,
+//! which lets only one go ahead. A much faster holder may overtake that one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::sync::Mutex;
+use tokio::time::Instant;
+
+/// A smaller shard costs calls and seeks rather than time on a line.
+const LARGE: u32 = 128 << 10;
+
+/// The first holder's lead. A single damaged shard is rebuilt by then, and holders may differ on where it belongs.
+const LEAD: Duration = Duration::from_secs(30);
+
+/// These versions rebuild without telling.
+const OLDER: [&str; 5] = ["potluck 0.1.", "potluck 0.2.", "potluck 0.3.", "potluck 0.4.", "potluck 0.5."];
+
+/// Most shards that are awaited, and the longest time. Beyond that, a shard may be rebuilt twice.
+const AWAITED: (usize, Duration) = (4096, Duration::from_secs(600));
+
+pub(crate) fn is_large(shard_len: u32) -> bool {
+    shard_len >= LARGE
+}
+
+/// How long the leader with this `turn` leaves a due repair to the first one.
+pub(crate) fn takeover(turn: usize) -> Duration {
+    if turn == 0 { Duration::ZERO } else { LEAD }
+}
+
+pub(crate) fn is_known_to_all(table: &MemberTable) -> bool {
+    !table.members().any(|record| OLDER.iter().any(|older| record.software.starts_with(older)))
+}
+
+/// A node that `takes` so long for a repair overtakes one that needs more than this.
+pub(crate) fn overdue(takes: Duration) -> Duration {
+    2 * takes + Duration::from_secs(2)
+}
+
+struct Rebuilder {
+    node: NodeId,
+    since: Instant,
+    takes: Duration,
+}
+
+/// The shards that other nodes are rebuilding for this one.
+#[derive(Default)]
+pub(crate) struct Awaited(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
+
+impl Awaited {
+    /// Whether a node that `takes` so long is to rebuild a shard. One that is late is taken to need as long again.
+    pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, takes: Duration, now: Instant) -> bool {
+        let mut all = self.0.lock();
+        if let Some(other) = all.get(&shard) {
+            let spent = now - other.since;
+            if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overdue(takes) {
+                return other.node == node;
+            }
+        }
+        all.retain(|_, it| now - it.since < AWAITED.1);
+        if all.len() < AWAITED.0 {
+            all.insert(shard, Rebuilder { node, since: now, takes });
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_of_equals_rebuilds_and_a_slow_or_late_one_is_overtaken() {
+        let (awaited, began, seconds) = (Awaited::default(), Instant::now(), Duration::from_secs);
+        let assign = |stripe, node, takes, after| {
+            awaited.assign((StripeId([stripe; 32]), 0), NodeId([node; 32]), seconds(takes), began + seconds(after))
+        };
+        assert_eq!([assign(1, 1, 10, 0), assign(1, 2, 8, 15), assign(1, 2, 8, 19)], [true, false, true]);
+        assert_eq!([assign(2, 1, 100, 20), assign(2, 2, 8, 21), assign(2, 1, 100, 22)], [true, true, false]);
+    }
+}

@@ -1,0 +1,95 @@
+//! Asks a shard's new holder whether this node is the one to rebuild it. The rules are in [`sharing`].
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::NodeId;
+use potluck_proto::stripe::SignedHeader;
+use potluck_proto::wire::{self, reply, request};
+use tokio::time::{Instant, sleep};
+
+use super::{Round, is_whole_with};
+use crate::metrics::label::AuditResult;
+use crate::policy::census::live_indices;
+use crate::policy::sharing;
+use crate::repair::challenge::{CALL_DEADLINE, challenge_by};
+
+/// How often a node asks whether another one is done with a shard.
+pub(super) const POLL: Duration = Duration::from_secs(2);
+
+pub(super) enum Turn {
+    Ours,
+    /// Another holder is at it.
+    Theirs,
+    /// Another holder has done it, and the target has proved that.
+    Done,
+}
+
+impl Round<'_> {
+    pub(super) fn is_shared(&self, header: &SignedHeader) -> bool {
+        sharing::is_large(header.shard_len) && sharing::is_known_to_all(&self.view.table)
+    }
+
+    /// Returns once a faster holder has brought a shard to its target, so that a slow line is free for other work.
+    pub(super) async fn overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
+        loop {
+            sleep(5 * POLL).await;
+            if matches!(self.turn(header, index, target, Duration::ZERO).await, Turn::Done) {
+                return;
+            }
+        }
+    }
+
+    /// In any doubt it is this node's turn. So a false answer delays a repair, but does not prevent it.
+    pub(super) async fn turn(&self, header: &SignedHeader, index: usize, target: NodeId, waited: Duration) -> Turn {
+        let takes = self.lines.lock().repair_time(header.shard_len);
+        let Some(reply) = self.ask(header, index, target, takes).await else { return Turn::Ours };
+        if reply.is_held && self.is_proved(header, index, target, !waited.is_zero()).await {
+            Turn::Done
+        } else if reply.is_awaited && waited < 2 * sharing::overdue(takes) {
+            Turn::Theirs
+        } else {
+            Turn::Ours
+        }
+    }
+
+    async fn ask(
+        &self,
+        header: &SignedHeader,
+        index: usize,
+        target: NodeId,
+        takes: Duration,
+    ) -> Option<wire::RebuildingReply> {
+        let (core, stripe) = (self.core, header.id());
+        if !self.is_shared(header) {
+            return None;
+        }
+        if target == self.view.me {
+            let is_held = live_indices(&core.store.held(&stripe)).any(|held| held == index);
+            let is_awaited = !core.awaited.assign((stripe, index), target, takes, Instant::now());
+            return Some(wire::RebuildingReply { is_held, is_awaited });
+        }
+        let call = request::Kind::Rebuilding(wire::Rebuilding {
+            stripe: Bytes::copy_from_slice(stripe.as_bytes()),
+            index: index as u32,
+            takes_ms: u32::try_from(takes.as_millis()).unwrap_or(u32::MAX),
+        });
+        match core.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await {
+            Ok((reply::Kind::Rebuilding(reply), _)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    /// A node that has failed an audit of this stripe could pass the next one by luck. So it must show all of the
+    /// shard, which is worth the traffic only if another holder `was_at_it`.
+    async fn is_proved(&self, header: &SignedHeader, index: usize, target: NodeId, was_at_it: bool) -> bool {
+        let (core, view, stripe) = (self.core, self.view, header.id());
+        let is_believed = core.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
+        if target == view.me {
+            return is_believed;
+        }
+        (is_believed || was_at_it)
+            && challenge_by(core, view, header, target, index).await == AuditResult::Passed
+            && (is_believed || is_whole_with(core, view, stripe, target, index).await)
+    }
+}
