@@ -137,6 +137,7 @@ impl Club {
     /// The first move that the club makes while its data shrinks to about half.
     fn scheme_with_less_data(&self) -> Option<Scheme> {
         let mut club = self.has_better_scheme().then(|| self.clone())?;
+        club.machines.values_mut().for_each(|machine| machine.is_full = false);
         (0..5).find_map(|_| {
             club.scale_data(|bytes| bytes - bytes / 8);
             club.move_if_harmless();

@@ -464,3 +464,11 @@ fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
     assert_eq!(turn[0].fuller_scheme.as_ref(), Some(&turn[1].scheme));
     assert_eq!(previews[0].fuller_scheme, None);
 }
+
+#[test]
+fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
+    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
+    club.machines.values_mut().take(2).for_each(|machine| machine.is_full = true);
+    let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
+    assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
+}
