@@ -143,7 +143,8 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
             account.share_bytes = Some(share as u64);
             // What silent nodes hold is a guess. Narrower stripes lie less on small machines, so it may be too high.
             let guessed = draft.spread.values().fold(account.taken_bytes, |left, told| left.saturating_sub(*told));
-            let allowed = share.max(borrowing) + (taken - claim.charged) + guessed as f64 / 2.0;
+            let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 / 2.0 };
+            let allowed = share.max(borrowing) + (taken - claim.charged) + forgiven;
             account.allowed_bytes = Some(allowed as u64);
         }
         let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / draft.daily);

@@ -106,6 +106,11 @@ impl Disks {
         self.usable.len() == 1 && self.part < 1.0
     }
 
+    /// Whether there are too many nodes to read all books. Those that were not asked are no guess about an absence.
+    pub(super) fn are_sampled(&self) -> bool {
+        self.usable.len() > super::BOOKS_READ
+    }
+
     /// What one node can hold; nothing if it is not on the ring.
     #[must_use]
     pub fn usable(&self, node: &NodeId) -> u64 {

@@ -196,3 +196,12 @@ fn a_guess_about_an_absent_machine_uses_up_no_share() {
         club.books.pop();
     }
 }
+
+#[test]
+fn books_that_were_not_asked_for_add_nothing_to_a_share() {
+    let mut club = Club::new(&[100 * GB; 90]);
+    (0..90).for_each(|member| club.take(member, 70 * GB, 0));
+    club.books.truncate(BOOKS_READ);
+    let account = club.account(1);
+    assert!(account.allowed_bytes.unwrap() < account.share_bytes.unwrap() + GB, "{account:?}");
+}
