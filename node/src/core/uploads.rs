@@ -30,6 +30,9 @@ impl Uploads {
     pub(crate) fn add(&self, stripe: StripeId, bytes: usize, view: Arc<View>) {
         let mut all = self.0.lock();
         all.retain(|upload| upload.until > Instant::now());
+        if all.iter().any(|upload| upload.stripe == stripe) {
+            return;
+        }
         all.truncate(REMEMBERED - 1);
         all.push_front(Upload { stripe, until: Instant::now() + frame_time(bytes), view });
     }

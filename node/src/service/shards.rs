@@ -122,7 +122,8 @@ pub(super) async fn put(
         if device.is_none() && core.sweeps.condemns(&header, call.sweep) {
             return Err(condemned());
         }
-        if call.enrolls && payload.len() >= LARGE_SHARD {
+        // A shard that comes again must not put repair off again.
+        if call.enrolls && payload.len() >= LARGE_SHARD && core.store.held(&header.id()).is_empty() {
             core.uploads.add(header.id(), payload.len() * header.scheme.n(), core.membership.view());
         }
         let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
