@@ -20,6 +20,9 @@ pub(crate) const MOST_SLOTS: u32 = 2;
 /// A source is slow if another one could deliver so many times before it does.
 const HEDGE: f64 = 3.0;
 
+/// A repair that took longer was probably paused.
+const LONGEST_REPAIR: Duration = Duration::from_secs(600);
+
 pub(crate) struct SourceLines {
     began: Instant,
     /// One for each member that was asked. The member table's limit bounds it.
@@ -78,7 +81,8 @@ impl SourceLines {
     /// How long a repair with shards of so many `bytes` takes, from its first fetch to its last proof.
     pub(crate) fn repair_time(&self, bytes: u32) -> Duration {
         // At first: a fetch and a placement, on a line that two stripes share.
-        Duration::from_secs_f64(f64::from(bytes) * self.pace.unwrap_or(4.0 / HOME_RATE as f64))
+        let seconds = f64::from(bytes) * self.pace.unwrap_or(4.0 / HOME_RATE as f64);
+        Duration::from_secs_f64(seconds.min(LONGEST_REPAIR.as_secs_f64()))
     }
 
     /// A quick repair counts at once, as it shows what this node can do when its line is idle.

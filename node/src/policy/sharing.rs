@@ -21,7 +21,7 @@ const LEAD: Duration = Duration::from_secs(30);
 const OLDER: [&str; 5] = ["potluck 0.1.", "potluck 0.2.", "potluck 0.3.", "potluck 0.4.", "potluck 0.5."];
 
 /// Most shards that are awaited, and the longest time. Beyond that, a shard may be rebuilt twice.
-const AWAITED: (usize, Duration) = (4096, Duration::from_secs(600));
+const AWAITED: (usize, Duration) = (4096, Duration::from_secs(1800));
 
 pub(crate) fn is_large(shard_len: u32) -> bool {
     shard_len >= LARGE
@@ -55,13 +55,13 @@ impl Awaited {
     /// Whether a node that `takes` so long is to rebuild a shard. One that is late is taken to need as long again.
     pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, takes: Duration, now: Instant) -> bool {
         let mut all = self.0.lock();
+        all.retain(|_, it| now - it.since < AWAITED.1);
         if let Some(other) = all.get(&shard) {
             let spent = now - other.since;
             if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overdue(takes) {
                 return other.node == node;
             }
         }
-        all.retain(|_, it| now - it.since < AWAITED.1);
         if all.len() < AWAITED.0 {
             all.insert(shard, Rebuilder { node, since: now, takes });
         }
@@ -81,5 +81,6 @@ mod tests {
         };
         assert_eq!([assign(1, 1, 10, 0), assign(1, 2, 8, 15), assign(1, 2, 8, 19)], [true, false, true]);
         assert_eq!([assign(2, 1, 100, 20), assign(2, 2, 8, 21), assign(2, 1, 100, 22)], [true, true, false]);
+        assert_eq!([assign(3, 1, 9000, 30), assign(3, 2, 9000, 1800), assign(3, 2, 9000, 1900)], [true, false, true]);
     }
 }

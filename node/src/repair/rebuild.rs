@@ -65,8 +65,12 @@ struct Slow(Mutex<BTreeSet<NodeId>>);
 impl Slow {
     fn note(&self, node: NodeId, error: &CallError) {
         if matches!(error, CallError::Deadline | CallError::Unreachable { .. }) {
-            self.0.lock().insert(node);
+            self.add(node);
         }
+    }
+
+    fn add(&self, node: NodeId) {
+        self.0.lock().insert(node);
     }
 
     fn is(&self, node: &NodeId) -> bool {
@@ -162,7 +166,7 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let (lacks, mut waited) = (to_rebuild.len(), Duration::ZERO);
+        let (mut lacks, mut waits_since) = (to_rebuild.len(), None);
         let (_memory, turn, first) = loop {
             let memory = self.memory.acquire_many(self.slots(&header)).await;
             let turn = self.fetches.acquire_many(self.slots(&header)).await;
@@ -173,17 +177,26 @@ impl Round<'_> {
                 outcome = Outcome::Partly;
             }
             let Some((index, targets)) = to_rebuild.first() else { return outcome };
-            match self.turn(&header, *index, targets[0], waited).await {
-                Turn::Ours => break (memory, turn, (*index, targets[0])),
-                Turn::Theirs => drop((memory, turn)),
+            let (index, target) = (*index, targets[0]);
+            let pause = match self.turn(&header, (index, target), waits_since).await {
+                Turn::Ours => break (memory, turn, (index, target)),
+                Turn::Theirs => POLL,
                 Turn::Done => {
-                    changed.insert(targets[0]);
-                    // The next look shows whether that holder has rebuilt the other shards too.
-                    return if lacks > 1 { Outcome::Partly } else { outcome };
+                    changed.insert(target);
+                    to_rebuild.remove(0);
+                    to_rebuild.iter_mut().for_each(|(_, targets)| targets.retain(|node| *node != target));
+                    lacks -= 1;
+                    if to_rebuild.is_empty() {
+                        return outcome;
+                    }
+                    // That holder is probably placing the other shards now.
+                    waits_since = None;
+                    self.lines.lock().repair_time(header.shard_len)
                 }
-            }
-            tokio::time::sleep(POLL).await;
-            waited += POLL;
+            };
+            drop((memory, turn));
+            waits_since.get_or_insert_with(Instant::now);
+            tokio::time::sleep(pause).await;
         };
         let started = Instant::now();
         let is_confirmed = plan.condition != Condition::Unconfirmed;
@@ -201,16 +214,18 @@ impl Round<'_> {
         };
         let placed = tokio::select! {
             biased;
-            placed = work => placed,
+            placed = work => {
+                if placed == Outcome::Whole && self.is_shared(&header) {
+                    self.lines.lock().repaired(header.shard_len, started.elapsed());
+                }
+                placed
+            }
             // With several shards, the first may be this node's own work.
             () = self.overtaken(&header, first), if lacks == 1 && self.is_shared(&header) => {
                 changed.insert(first.1);
                 Outcome::Whole
             }
         };
-        if placed == Outcome::Whole && self.is_shared(&header) {
-            self.lines.lock().repaired(header.shard_len, started.elapsed());
-        }
         if placed == Outcome::Whole { outcome } else { placed }
     }
 

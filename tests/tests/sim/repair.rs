@@ -2,6 +2,7 @@
 
 mod alerts;
 mod retrial;
+mod sharing;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -34,23 +34,30 @@ impl Round<'_> {
     pub(super) async fn overtaken(&self, header: &SignedHeader, (index, target): (usize, NodeId)) {
         loop {
             sleep(5 * POLL).await;
-            if matches!(self.turn(header, index, target, Duration::ZERO).await, Turn::Done) {
+            if matches!(self.turn(header, (index, target), None).await, Turn::Done) {
                 return;
             }
         }
     }
 
     /// In any doubt it is this node's turn. So a false answer delays a repair, but does not prevent it.
-    pub(super) async fn turn(&self, header: &SignedHeader, index: usize, target: NodeId, waited: Duration) -> Turn {
+    pub(super) async fn turn(
+        &self,
+        header: &SignedHeader,
+        (index, target): (usize, NodeId),
+        waits_since: Option<Instant>,
+    ) -> Turn {
         let takes = self.lines.lock().repair_time(header.shard_len);
         let Some(reply) = self.ask(header, index, target, takes).await else { return Turn::Ours };
-        if reply.is_held && self.is_proved(header, index, target, !waited.is_zero()).await {
-            Turn::Done
-        } else if reply.is_awaited && waited < 2 * sharing::overdue(takes) {
-            Turn::Theirs
-        } else {
-            Turn::Ours
+        if reply.is_held && self.is_proved(header, index, target, waits_since.is_some()).await {
+            return Turn::Done;
         }
+        let is_overdue = waits_since.is_some_and(|since| since.elapsed() >= 2 * sharing::overdue(takes));
+        if is_overdue {
+            // An honest target would have let this node overtake long ago.
+            self.slow.add(target);
+        }
+        if reply.is_awaited && !is_overdue { Turn::Theirs } else { Turn::Ours }
     }
 
     async fn ask(
@@ -61,7 +68,7 @@ impl Round<'_> {
         takes: Duration,
     ) -> Option<wire::RebuildingReply> {
         let (core, stripe) = (self.core, header.id());
-        if !self.is_shared(header) {
+        if !self.is_shared(header) || self.slow.is(&target) {
             return None;
         }
         if target == self.view.me {
@@ -74,10 +81,12 @@ impl Round<'_> {
             index: index as u32,
             takes_ms: u32::try_from(takes.as_millis()).unwrap_or(u32::MAX),
         });
-        match core.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await {
-            Ok((reply::Kind::Rebuilding(reply), _)) => Some(reply),
-            _ => None,
-        }
+        let answer = core.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await;
+        let (reply::Kind::Rebuilding(reply), _) = answer.inspect_err(|error| self.slow.note(target, error)).ok()?
+        else {
+            return None;
+        };
+        Some(reply)
     }
 
     /// A node that has failed an audit of this stripe could pass the next one by luck. So it must show all of the
