@@ -107,7 +107,8 @@ fn tell_of_report(screen: &Screen, label: &str, fate: Fate, failure: Option<crat
 fn tell_of_unclear_machine(screen: &Screen, labels: &[String], fate: Fate) {
     screen.warn(format!(
         "the club is not told of the lost computer, as it is not certain which machine that was. If it was {}, ask the \
-         founder to run {}",
+         founder to run {}. If you are the founder, first run 'potluck node restore-key' on a machine that \
+         gives space",
         labels.join(" or "),
         founders_step(fate)
     ));
