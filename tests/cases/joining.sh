@@ -136,6 +136,8 @@ case_a_second_run_changes_only_what_it_is_asked_to() {
     founds ann
     node=$(id_of ann) profile=ann/keys/default/nightly.toml
     echo 'tag = "mine" # my own line' >>$profile
+    ends 0 as ann potluck join --yes --space 900TB --no-backup
+    says 'the disk has room for only'
     ends 0 as ann potluck join --yes --space 3GB --no-backup --json
     says '"folders":\["[^"]*/ann/Photos"\]'
     potluck node status --data "$(data ann)" --json | grep '"capacity_bytes": 3000000000'

@@ -218,6 +218,11 @@ impl Listener for Context<'_> {
             Notice::MachineUnclear { labels, fate } => tell_of_unclear_machine(screen, &labels, fate),
             Notice::NoSuccessor(why) => tell_of_no_successor(screen, why),
             Notice::Foreseen(text) => _ = screen.remark(text),
+            Notice::OfferBeyondDisks(most) => screen.warn(format!(
+                "the disk has room for only {}, and only so much of the offer counts. To offer less, run 'potluck join \
+                 --space SIZE'",
+                human::size(most)
+            )),
             Notice::CameBack(Ok(None)) => {}
             Notice::CameBack(Ok(Some(former))) => {
                 let _ = screen.remark(format!("This machine takes the place of {former}, which counts as lost until it runs again."));

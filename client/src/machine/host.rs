@@ -97,6 +97,8 @@ pub(crate) enum Notice<'a> {
     NoSuccessor(MachineError),
     /// What a change will do to the club, under a title.
     Foreseen(String),
+    /// More space is offered than these bytes, which the disks have room for.
+    OfferBeyondDisks(u64),
     /// The file system of this `folder` has no modes. It `has_keys`, or only shards.
     NoModes { folder: &'a Path, has_keys: bool },
     /// The unused half of the token could not be voided.

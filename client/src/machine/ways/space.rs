@@ -125,6 +125,16 @@ pub(super) fn choose<G: Guide>(
     asker.until(Question::Space(&outlook), read)
 }
 
+/// Takes an amount from the command line, also if the disks lack the room: they may get it later.
+pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> ByteSize {
+    // Starting the node reports a disk that cannot be read.
+    let most = join.free(disks).map(|free| free.saturating_add(join.present_space().unwrap_or(0)));
+    if let Some(most) = most.ok().filter(|most| space.0 > *most) {
+        join.host().listener.tell(Notice::OfferBeyondDisks(most));
+    }
+    space
+}
+
 /// What a successor gives: as much as the `former` machine, so that the club's scheme and shares stay. A quarter of the
 /// `free` space stays the member's own. `None` if that leaves next to nothing.
 pub(super) fn of_successor(former: u64, free: u64) -> Option<ByteSize> {
