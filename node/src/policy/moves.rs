@@ -189,8 +189,15 @@ impl Placement<'_> {
         match holders.iter().find(|(_, held)| **held == index) {
             Some((&keeper, _)) if plan::is_spare(facts, me, index) => Handoff::Drop { keeper, is_home: false },
             _ => {
-                let idle = staying.iter().filter(|node| !holders.contains_key(node) && !has(facts.live, node, index));
-                Handoff::Send(idle.copied().filter(self.takers(Trust::Suspect)).collect())
+                // Of two nodes with the same shard, either may be the one with room.
+                let is_idle = |node: &NodeId| {
+                    let others = BTreeSet::from_iter(staying.iter().copied().filter(|other| other != node));
+                    plan::holders(&StripeFacts { up: &others, ..*facts }).len() == holders.len()
+                };
+                let idle = staying.iter().filter(|node| !has(facts.live, node, index) && is_idle(node));
+                let mut takers = Vec::from_iter(idle.copied().filter(self.takers(Trust::Suspect)));
+                takers.sort_by_key(|node| holders.contains_key(node));
+                Handoff::Send(takers)
             }
         }
     }

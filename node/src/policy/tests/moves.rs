@@ -97,7 +97,8 @@ fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
     [4, 7, 9].into_iter().for_each(|place| refuse(&world, place));
     world.held.insert(6, 0);
     let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
-    assert_eq!(handoff, Handoff::Send(vec![world.walk[6]]));
+    // The other holder of that shard will do too, in case this one is full.
+    assert_eq!(handoff, Handoff::Send(vec![world.walk[6], world.walk[0]]));
 }
 
 #[test]
