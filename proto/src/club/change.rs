@@ -32,8 +32,8 @@ pub enum Change {
 pub struct Consequences {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
-    /// The scheme that follows by itself if somewhat less is stored than the books say. They are no more than an
-    /// estimate while a machine is silent, or while the others keep their copies of a new machine's shards.
+    /// The scheme that follows by itself with somewhat less data, or more uptime. The books are no more than an
+    /// estimate while a machine is silent or new, and one holiday weighs much in a young machine's uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_scheme: Option<String>,
     /// The scheme that comes instead if an eighth more is stored by then. Vetting takes weeks.
@@ -120,7 +120,10 @@ impl Club {
         }
         Consequences {
             scheme: after.scheme().to_string(),
-            later_scheme: after.scheme_with_less_data().map(|scheme| scheme.to_string()),
+            later_scheme: after
+                .scheme_with_less_data()
+                .or_else(|| after.scheme_with_more_uptime())
+                .map(|scheme| scheme.to_string()),
             fuller_scheme: Some(self.scheme_with_more_data(changes))
                 .filter(|scheme| *scheme != after.scheme())
                 .map(|scheme| scheme.to_string()),
@@ -140,6 +143,16 @@ impl Club {
         club.machines.values_mut().for_each(|machine| machine.is_full = false);
         (0..5).find_map(|_| {
             club.scale_data(|bytes| bytes - bytes / 8);
+            club.move_if_harmless();
+            Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
+        })
+    }
+
+    /// The first move that the club makes while its machines come to be off less than half as often.
+    fn scheme_with_more_uptime(&self) -> Option<Scheme> {
+        let mut club = self.clone();
+        (0..3).find_map(|_| {
+            club.disks.iter_mut().for_each(|disk| disk.machine.uptime += (1.0 - disk.machine.uptime) / 4.0);
             club.move_if_harmless();
             Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
         })

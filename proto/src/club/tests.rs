@@ -472,3 +472,12 @@ fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
     let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
     assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
 }
+
+#[test]
+fn a_preview_names_a_scheme_that_waits_only_for_a_holiday_to_fade() {
+    let mut club = SignedClub::of(&[120, 200, 160, 160]).club();
+    club.decision = copies(3).into();
+    club.disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.machine.uptime = uptime);
+    let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 360 * GB }]);
+    assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
+}

@@ -44,7 +44,7 @@ impl fmt::Display for Consequences {
             write!(f, "\n  If the members store somewhat more by then, the scheme is {fuller} instead.")?;
         }
         if let Some(later) = &self.later_scheme {
-            write!(f, "\n  If the members come to store less, the club moves on to {later} by itself.")?;
+            write!(f, "\n  If less is stored, or the machines are on more, the club moves on to {later} by itself.")?;
         }
         let mut members = Vec::from_iter(&self.members);
         members.sort_by_key(|member| !member.is_crowded_out);

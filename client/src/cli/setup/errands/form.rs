@@ -96,7 +96,8 @@ impl Form {
         self =
             self.say_all(fuller.map(|it| format!("If somewhat more is stored by then, the scheme is {it} instead.")));
         let later = consequences.later_scheme.as_ref();
-        self = self.say_all(later.map(|later| format!("If less is stored, the club moves on to the scheme {later}.")));
+        let eased = "If less is stored, or the machines are on more";
+        self = self.say_all(later.map(|later| format!("{eased}, the club moves on to the scheme {later}.")));
         for member in members {
             let name = human::name(member.name.as_bytes());
             self = match member.gives_nothing {
