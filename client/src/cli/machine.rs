@@ -218,11 +218,7 @@ impl Listener for Context<'_> {
             Notice::MachineUnclear { labels, fate } => tell_of_unclear_machine(screen, &labels, fate),
             Notice::NoSuccessor(why) => tell_of_no_successor(screen, why),
             Notice::Foreseen(text) => _ = screen.remark(text),
-            Notice::OfferBeyondDisks(most) => screen.warn(format!(
-                "the disk has room for only {}, and only so much of the offer counts. To offer less, run 'potluck join \
-                 --space SIZE'",
-                human::size(most)
-            )),
+            Notice::OfferBeyondDisks(most) => tell_of_small_disk(screen, most),
             Notice::CameBack(Ok(None)) => {}
             Notice::CameBack(Ok(Some(former))) => {
                 let _ = screen.remark(format!("This machine takes the place of {former}, which counts as lost until it runs again."));
@@ -274,6 +270,14 @@ fn tell_of_disk(screen: &Screen, moves: bool) {
         true => "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it.",
         false => "New shards go to that disk. To move the older ones there too, repeat this command with --move.",
     });
+}
+
+fn tell_of_small_disk(screen: &Screen, most: u64) {
+    screen.warn(format!(
+        "the disk has room for only {}, and only so much of the offer counts. To offer less, run 'potluck join \
+         --space SIZE'",
+        human::size(most)
+    ));
 }
 
 fn tell_of_mount(screen: &Screen, point: &str) {
