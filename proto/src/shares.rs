@@ -141,9 +141,9 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
         if let Some(share) = claim.share {
             let borrowing = (claim.charged + to_half).min(claim.charged.max(share) + unlent);
             account.share_bytes = Some(share as u64);
-            // What silent nodes hold is a guess. Narrower stripes lie less on small machines, so it may be too high.
+            // What silent nodes hold is a guess, which must stop no backup. Repair may have put it all on the others.
             let guessed = draft.spread.values().fold(account.taken_bytes, |left, told| left.saturating_sub(*told));
-            let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 / 2.0 };
+            let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 };
             let allowed = share.max(borrowing) + (taken - claim.charged) + forgiven;
             account.allowed_bytes = Some(allowed as u64);
         }

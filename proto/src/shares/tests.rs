@@ -198,6 +198,20 @@ fn a_guess_about_an_absent_machine_uses_up_no_share() {
 }
 
 #[test]
+fn what_repair_has_rebuilt_for_an_absent_machine_counts_once() {
+    let mut club = Club::new(&[100 * GB; 5]);
+    [0, 2, 3, 4].into_iter().for_each(|member| club.take(member, 70 * GB, 0));
+    club.books.pop();
+    let share = club.share(1);
+    for books in &mut club.books {
+        books.taken.push(Taken { vault: long_mark(&vault(1)), bytes: (share - GB) / 4, daily: 0 });
+    }
+    let account = club.account(1);
+    let left = account.allowed_bytes.unwrap().saturating_sub(account.taken_bytes);
+    assert!(left.abs_diff(GB) < GB / 100, "{account:?}");
+}
+
+#[test]
 fn books_that_were_not_asked_for_add_nothing_to_a_share() {
     let mut club = Club::new(&[100 * GB; 90]);
     (0..90).for_each(|member| club.take(member, 70 * GB, 0));
