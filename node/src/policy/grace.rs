@@ -30,11 +30,15 @@ pub(super) const HASTE: u32 = 3;
 /// How long a stripe's holders may be away before their shards count as gone. `kept` gives the number of its shards on
 /// nodes that are up, or have been away for less than some time.
 ///
-/// That is `lazy_after`, unless the holders that are away for a third of it would leave no shard to spare, or only one
-/// of three or more. README.md compares this rule with others.
+/// That is `lazy_after`, unless some holders are away for a third of it. It is that third if they would leave no spare
+/// shard, and two thirds if they would leave one of three or more. README.md compares this rule with others.
 pub fn patience(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
-    let (short, thin) = (lazy_after / HASTE, scheme.k() + usize::from(scheme.m() > 2));
-    if kept(short) <= thin { short } else { lazy_after }
+    let short = lazy_after / HASTE;
+    match kept(short).saturating_sub(scheme.k()) {
+        0 => short,
+        1 if scheme.m() > 2 => 2 * short,
+        _ => lazy_after,
+    }
 }
 
 /// Divided by k, the wait for unknown holders when a stripe can lose only one more shard. The more holders it has, the
@@ -174,6 +178,13 @@ mod tests {
         assert_eq!(waits(3, 1, SURVEY), SURVEY, "no longer than where many may go");
         assert_eq!(waits(3, 0, LAZY), Duration::ZERO, "it is gone for good");
         assert_eq!(waits(2, 2, LAZY), Duration::ZERO, "nobody else may go");
+    }
+
+    #[test]
+    fn the_fewer_shards_would_be_spare_the_sooner_sleepers_are_given_up() {
+        let thirds = |k, m, kept| patience(Scheme::new(k, m).unwrap(), LAZY, |_| kept).as_secs() * 3 / LAZY.as_secs();
+        assert_eq!([2, 3, 4, 5].map(|kept| thirds(3, 3, kept)), [1, 1, 2, 3]);
+        assert_eq!([2, 3].map(|kept| thirds(2, 2, kept)), [1, 3]);
     }
 
     #[test]

@@ -408,12 +408,16 @@ impl Locations {
 
     /// When repair stops waiting for the first of a stripe's sleepers, if none of them returns.
     pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
+        let patience = self.patience(stripe, lazy_after, now);
+        let until = self.waits(stripe, patience, now)?.until?;
         let overdue = self.holders_of(stripe).filter_map(|(_, holder)| match holder.standing {
             Standing::Away(since) => since.checked_add(lazy_after / grace::HASTE),
             Standing::There | Standing::Lost | Standing::Unheard => None,
         });
-        let early = overdue.filter(|time| *time > now && self.patience(stripe, lazy_after, *time) < lazy_after);
-        early.chain(self.waits(stripe, self.patience(stripe, lazy_after, now), now)?.until).min()
+        // Each holder that becomes overdue may shorten the wait.
+        let shortened =
+            |time: Instant| time.max(until - patience.saturating_sub(self.patience(stripe, lazy_after, time)));
+        overdue.filter(|time| *time > now).map(shortened).chain([until]).min()
     }
 
     /// How much of a stripe is on sleeping nodes, and when the first wait ends; `None` if no holder sleeps.

@@ -75,7 +75,7 @@ fn a_shard_on_a_stand_in_is_found_and_not_rebuilt() {
 
 #[test]
 fn the_fewer_shards_are_left_the_shorter_sleepers_are_waited_for() {
-    for (asleep, minutes) in [(&[5][..], THREE_DAYS), (&[4, 5], THREE_DAYS / 3), (&[3, 4, 5], THREE_DAYS / 3)] {
+    for (asleep, minutes) in [(&[5][..], THREE_DAYS), (&[4, 5], THREE_DAYS / 3 * 2), (&[3, 4, 5], THREE_DAYS / 3)] {
         let (mut world, mut ledger) = World::settled(12, 0);
         world.set_up(asleep, false);
         assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::Away]);
