@@ -5,6 +5,7 @@
 //! encrypts and writes everything once; Potluck also codes it and waits for eight nodes to sync.
 
 pub(super) mod copy;
+pub(super) mod local;
 
 use std::path::Path;
 use std::process::{Command, Stdio};

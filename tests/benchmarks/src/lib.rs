@@ -64,6 +64,7 @@ const BENCHES: &[Bench] = &[
     ("inventory", inventory::run),
     ("backup", backup::run),
     ("copy", backup::copy::run),
+    ("local", backup::local::run),
     ("family-copy", family::copy),
     ("family-files", family::files),
     ("mount", mount::run),
