@@ -48,7 +48,7 @@ pub use self::counters::Stats;
 pub use self::detour::between::Witness;
 pub use self::endpoint::Endpoint;
 pub use self::error::{BindError, CallError};
-pub use self::executor::{Executor, ExecutorError};
+pub use self::executor::{Executor, ExecutorError, Started};
 pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
 pub use self::line::rate::Rate;
 pub use self::lookup::{LOOKUP_TIME, look_up};

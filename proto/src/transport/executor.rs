@@ -2,14 +2,17 @@
 //!
 //! It never runs async code.
 
+mod threads;
+
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
+
+use self::threads::{Threads, Ticket};
 
 /// Work on at most this many bytes is quicker than the handover to another thread.
 const IN_PLACE: usize = 64 << 10;
@@ -20,8 +23,8 @@ pub struct Executor(Way);
 
 #[derive(Clone, Debug)]
 enum Way {
-    /// On other threads, with one of so many permits each.
-    Threads(Arc<Semaphore>, u16),
+    /// On other threads.
+    Threads(Arc<Threads>),
     /// In the calling task.
     Here,
     /// In the calling task, after this many milliseconds.
@@ -45,8 +48,7 @@ impl Executor {
     /// Work runs on tokio's blocking threads, at most `limit` (at least one) at a time; more waits.
     #[must_use]
     pub fn threads(limit: usize) -> Self {
-        let limit = u16::try_from(limit.max(1)).unwrap_or(u16::MAX);
-        Self(Way::Threads(Arc::new(Semaphore::new(limit.into())), limit))
+        Self(Way::Threads(Threads::new(limit)))
     }
 
     /// Work runs at once in the calling task. Without threads a simulation is deterministic.
@@ -77,21 +79,33 @@ impl Executor {
 
     /// Runs `work` and gives its result. Work that has begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ExecutorError> {
-        let Way::Threads(slots, _) = &self.0 else {
-            if let Way::Later(by_ms) = &self.0 {
-                pause(by_ms.load(Ordering::Relaxed)).await;
-            }
-            let result = here(work);
-            if let Way::Timed(owed_ms) = &self.0 {
-                pause(owed_ms.swap(0, Ordering::Relaxed)).await;
-            }
-            return result;
-        };
+        if matches!(self.0, Way::Threads(_)) { self.start(work).result().await } else { self.run_here(work).await }
+    }
+
+    /// Like [`Executor::run`], but the work is queued at once, before anybody waits for it.
+    #[doc(hidden)]
+    pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Started<T> {
         let (give, given) = oneshot::channel();
-        // The caller may be gone by then.
-        let mut turn = on_thread(slots.clone(), Box::new(move || drop(give.send(work()))));
-        (&mut turn.0).await.map_err(|_| ExecutorError::ShuttingDown)??;
-        given.await.map_err(|_| ExecutorError::ShuttingDown)
+        // The caller may be gone by the end.
+        let ticket = if let Way::Threads(threads) = &self.0 {
+            threads.push(Box::new(move || drop(give.send(here(work)))))
+        } else {
+            let executor = self.clone();
+            tokio::spawn(async move { drop(give.send(executor.run_here(work).await)) });
+            None
+        };
+        Started { given: AssertUnwindSafe(given), _ticket: ticket }
+    }
+
+    async fn run_here<T>(&self, work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
+        if let Way::Later(by_ms) = &self.0 {
+            pause(by_ms.load(Ordering::Relaxed)).await;
+        }
+        let result = here(work);
+        if let Way::Timed(owed_ms) = &self.0 {
+            pause(owed_ms.swap(0, Ordering::Relaxed)).await;
+        }
+        result
     }
 
     /// Like [`Executor::run`], for work that costs as much as hashing `bytes` bytes. Small jobs run inline.
@@ -105,38 +119,24 @@ impl Executor {
 
     /// Waits for the work on other threads, and tells whether it ended in time. Afterwards no clone begins any there.
     pub async fn close(&self, deadline: Duration) -> bool {
-        let Way::Threads(slots, limit) = &self.0 else { return true };
-        let all = tokio::time::timeout(deadline, slots.acquire_many((*limit).into())).await;
-        slots.close();
-        all.is_ok()
+        let Way::Threads(threads) = &self.0 else { return true };
+        threads.close(deadline).await
     }
 }
 
-/// Runs `work` on another thread once a slot is free. Unlike [`Executor::run`] it is not generic, so it compiles once.
-///
-/// A separate task waits for the slot, because the caller's future may go unpolled. A slot granted to that future would
-/// sit idle, and would deadlock a caller that is waiting for a second slot.
-fn on_thread(slots: Arc<Semaphore>, work: Box<dyn FnOnce() + Send>) -> Turn {
-    Turn(tokio::spawn(async move {
-        let slot = slots.acquire_owned().await.map_err(|_| ExecutorError::ShuttingDown)?;
-        let done = tokio::task::spawn_blocking(move || {
-            // Held by the work, not by the waiter: work whose waiter has gone still counts.
-            let _slot = slot;
-            work();
-        });
-        done.await.map_err(|error| match error.try_into_panic() {
-            Ok(panic) => ExecutorError::Panicked(message(&*panic)),
-            Err(_) => ExecutorError::ShuttingDown,
-        })
-    }))
+/// Work that [`Executor::start`] has queued. Dropping it withdraws work that still waits for a thread.
+#[doc(hidden)]
+#[derive(Debug)]
+#[must_use]
+pub struct Started<T> {
+    given: AssertUnwindSafe<oneshot::Receiver<Result<T, ExecutorError>>>,
+    _ticket: Option<Ticket>,
 }
 
-/// Cancels work that is still waiting for a slot when it is dropped.
-struct Turn(JoinHandle<Result<(), ExecutorError>>);
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        self.0.abort();
+impl<T> Started<T> {
+    /// Waits for the work.
+    pub async fn result(mut self) -> Result<T, ExecutorError> {
+        (&mut self.given.0).await.map_err(|_| ExecutorError::ShuttingDown)?
     }
 }
 
@@ -203,6 +203,32 @@ mod tests {
         end.send(()).unwrap();
         assert!(closing.await);
         assert_eq!(executor.run(|| ()).await, Err(ExecutorError::ShuttingDown));
+    }
+
+    #[tokio::test]
+    async fn work_behind_a_hung_thread_goes_with_its_caller() {
+        let (executor, held) = (Executor::threads(1), Arc::new(()));
+        let ((begin, begun), (end, ended)) = (oneshot::channel(), mpsc::channel());
+        let hung = executor.start(move || begin.send(()).map(|()| ended.recv()));
+        begun.await.unwrap();
+        let copy = held.clone();
+        drop(executor.start(move || drop(copy)));
+        assert_eq!(Arc::strong_count(&held), 1);
+        let late = executor.start(|| ());
+        assert!(!executor.close(Duration::ZERO).await);
+        assert_eq!(late.result().await, Err(ExecutorError::ShuttingDown));
+        end.send(()).unwrap();
+        assert_eq!(hung.result().await, Ok(Ok(Ok(()))));
+    }
+
+    #[test]
+    fn a_runtime_that_has_shut_down_keeps_nobody_waiting() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _entered = handle.enter();
+        let result = futures_util::FutureExt::now_or_never(Executor::threads(1).run(|| ()));
+        assert_eq!(result, Some(Err(ExecutorError::ShuttingDown)));
     }
 
     #[tokio::test]

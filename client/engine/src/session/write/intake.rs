@@ -30,6 +30,9 @@ const HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
+/// Buffers for the start of a source, one for each thread that reads.
+static HEADS: LazyLock<Pool> = LazyLock::new(|| Pool::new(16 * CHUNK_MIN));
+
 /// A chunk with its id.
 pub(super) struct Named {
     pub(super) id: ChunkId,
@@ -78,8 +81,10 @@ pub(in crate::session) struct Part {
 
 /// Reads the beginning of a source.
 pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<Begun<R>> {
-    let mut head = Vec::new();
-    source.by_ref().take(CHUNK_MIN as u64 + 1).read_to_end(&mut head)?;
+    // Reading into a growing vector would take many system calls.
+    let mut buffer = HEADS.take(CHUNK_MIN + 1);
+    let len = fill(&mut source, &mut buffer)?;
+    let head = buffer[..len].to_vec();
     if head.len() <= CHUNK_MIN {
         return Ok(Begun::Whole(head));
     }

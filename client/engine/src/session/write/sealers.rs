@@ -92,7 +92,7 @@ impl Sealers {
     }
 
     /// Reads a source's beginning, and seals it if it is a single chunk.
-    fn prepare<R: Read>(&self, source: R) -> Result<Prepared<R>, SessionError> {
+    pub(super) fn prepare<R: Read>(&self, source: R) -> Result<Prepared<R>, SessionError> {
         let bytes = match intake::begin(source, &self.keys).map_err(SessionError::Source)? {
             Begun::More(intake) => return Ok(Prepared::Longer(intake)),
             Begun::Whole(bytes) => bytes,

@@ -13,7 +13,7 @@ use potluck_proto::head::VersionVector;
 use potluck_proto::planner::strength;
 use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
-use tokio::task::JoinHandle;
+use potluck_proto::transport::Started;
 use tokio::time::Instant;
 
 use super::destination::Destination;
@@ -51,18 +51,19 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A file that is being read: see [`Writer::prepare`].
-pub struct Preparing<R>(JoinHandle<Result<Prepared<R>, SessionError>>);
+pub struct Preparing<R>(Started<Result<Prepared<R>, SessionError>>);
 
 impl<R> Preparing<R> {
     /// Waits until the start of the file has been read.
     pub(super) async fn ready(self) -> Result<Prepared<R>, SessionError> {
-        self.0.await.map_err(|error| SessionError::Internal(error.to_string()))?
+        self.0.result().await?
     }
 }
 
 impl Preparer {
     pub(in crate::session) fn begin<R: Read + Send + 'static>(&self, source: R) -> Preparing<R> {
-        Preparing(tokio::spawn(self.clone().prepare(source)))
+        let sealers = self.sealers.clone();
+        Preparing(self.executor.start(move || sealers.prepare(source)))
     }
 }
 
@@ -338,9 +339,9 @@ impl Writer {
 
     /// Like [`Writer::prepare`], but skips the file's holes.
     pub fn prepare_sparse<R: Holes + Send + 'static>(&self, source: R) -> Preparing<R> {
-        let prepared = self.preparer().prepare(source);
-        Preparing(tokio::spawn(async {
-            let mut prepared = prepared.await?;
+        let Preparer { executor, sealers } = self.preparer();
+        Preparing(executor.start(move || {
+            let mut prepared = sealers.prepare(source)?;
             if let Prepared::Longer(intake) = &mut prepared {
                 intake.skip_holes();
             }
