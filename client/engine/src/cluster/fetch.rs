@@ -132,6 +132,10 @@ impl Cluster {
 fn decode(header: &SignedHeader, segments: Vec<Segment>) -> Result<StripeBytes, ReadError> {
     let decode = |segment| match segment {
         Segment::Fetched(bytes) => Ok(bytes),
+        // With one data shard, all others are copies of it.
+        Segment::Coded { mut siblings, .. } if header.scheme.k() == 1 && !siblings.is_empty() => {
+            Ok(siblings.swap_remove(0).1)
+        }
         Segment::Coded { index, siblings } => {
             let present = Vec::from_iter(siblings.iter().map(|(index, bytes)| (*index, &bytes[..])));
             let mut rebuilt = POOL.take(present.first().map_or(0, |(_, bytes)| bytes.len()));

@@ -261,16 +261,20 @@ fn code(
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
     let data_len = padded_len(len);
     let shard = shard_len(data_len, scheme.k());
-    let mut buffer = buffers.take(shard * scheme.n());
+    // With one data shard, all others are copies of it, and can share its memory and its hash.
+    let distinct = Scheme::new(1, 0).ok().filter(|_| scheme.k() == 1).unwrap_or(scheme);
+    let mut buffer = buffers.take(shard * distinct.n());
     let (data, parity) = buffer.split_at_mut(shard * scheme.k());
     let (packed, padding) = data.split_at_mut(len);
     write(packed)?;
     padding.fill(0);
-    let mut trees = vec![TreeBuilder::new(shard as u64); scheme.n()];
+    let mut trees = vec![TreeBuilder::new(shard as u64); distinct.n()];
     // Hash the blocks while they are in the CPU cache.
-    Codec::new(scheme).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
+    Codec::new(distinct).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
     let buffer = buffer.freeze();
-    let shards: Vec<Bytes> = (0..scheme.n()).map(|index| buffer.slice(index * shard..(index + 1) * shard)).collect();
+    let roots = Vec::from_iter(trees.into_iter().map(|tree| tree.finish().root()));
+    let places = (0..distinct.n()).cycle().take(scheme.n());
+    let shards: Vec<Bytes> = places.clone().map(|at| buffer.slice(at * shard..(at + 1) * shard)).collect();
     let header = StripeHeader {
         vault: writer.cert.vault(),
         device: writer.cert.clone(),
@@ -280,7 +284,7 @@ fn code(
         // Both fit: a stripe's data is at most 16 MiB.
         shard_len: shard as u32,
         data_len: data_len as u32,
-        shards: trees.into_iter().map(|tree| tree.finish().root()).collect(),
+        shards: places.map(|at| roots[at]).collect(),
     };
     Ok((header.sign(&writer.key), shards))
 }
@@ -394,6 +398,18 @@ mod tests {
         let closed = [&mut data, &mut spine].map(|packer| packer.close().unwrap().seal(&writer(), 5).unwrap());
         assert_eq!(closed.each_ref().map(|stripe| (stripe.sequence, stripe.header.scheme.k())), [(1, 2), (0, 1)]);
         assert_eq!((data.sequence(), spine.sequence()), (3, 2));
+    }
+
+    #[test]
+    fn copies_share_their_memory_and_are_what_the_codec_makes() {
+        for scheme in (0..).map_while(|m| Scheme::new(1, m).ok()) {
+            let (header, shards) = plain_stripe(scheme, &noise(1, 3000), &writer(), 0).unwrap();
+            let mut parity = vec![0; scheme.m() * shards[0].len()];
+            Codec::new(scheme).encode(&shards[0], &mut parity).unwrap();
+            assert_eq!(shards[1..].concat(), parity, "{scheme}");
+            assert!(header.shards.iter().map(|hash| hash.0).eq(shards.iter().map(|it| *blake3::hash(it).as_bytes())));
+            assert!(shards.iter().all(|shard| shard.as_ptr() == shards[0].as_ptr()));
+        }
     }
 
     #[test]
