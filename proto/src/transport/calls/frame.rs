@@ -22,8 +22,9 @@ const CHUNKS: usize = 32;
 /// Payloads of at least this many bytes are received into pooled, page-aligned buffers.
 const POOLED_FROM: usize = 64 << 10;
 
-/// Most bytes of idle buffers in the pool, which all endpoints of the process share.
-const POOL_LIMIT: usize = 24 << 20;
+/// Most bytes of idle buffers in the pool, which all endpoints of the process share. A restore has that many in
+/// flight, and with fewer it would map fresh pages all the time.
+const POOL_LIMIT: usize = 48 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
