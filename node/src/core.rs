@@ -24,6 +24,7 @@ use potluck_proto::clocks::Stamp;
 use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
+use potluck_proto::wire::RebuildingReply;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -53,6 +54,7 @@ use crate::membership::invites::Invites;
 use crate::metrics::Metrics;
 use crate::metrics::label::FoundBy;
 use crate::policy::budget::{background_cost, seek_pause};
+use crate::policy::census::live_indices;
 use crate::policy::counts::Counts;
 use crate::policy::failed_audits::FailedAudits;
 use crate::policy::progress::Repair;
@@ -276,6 +278,13 @@ impl Core {
         let mut held = self.store.held(stripe);
         held.iter_mut().for_each(|held| held.complete = held.complete || self.inventory.lists(held.vault, stripe));
         held
+    }
+
+    /// Tells a `node` that `takes` so long whether to rebuild a shard for this one.
+    pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, takes: Duration) -> RebuildingReply {
+        let is_held = live_indices(&self.store.held(&shard.0)).any(|held| held == shard.1);
+        // The caller may know that the held shard is damaged.
+        RebuildingReply { is_held, is_awaited: !self.awaited.assign(shard, node, takes, Instant::now()) }
     }
 
     /// The bytes of a vault's shards here that count in its share or quota.

@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::sources::download;
-use self::turn::{POLL, Turn};
+use self::turn::Slots;
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
 use crate::core::Core;
 use crate::membership::View;
@@ -166,38 +166,13 @@ impl Round<'_> {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
-        let (mut lacks, mut waits_since) = (to_rebuild.len(), None);
-        let (_memory, turn, first) = loop {
-            let memory = self.memory.acquire_many(self.slots(&header)).await;
-            let turn = self.fetches.acquire_many(self.slots(&header)).await;
-            // Other repairs may have met refusals meanwhile.
-            let is_slow = |node: &NodeId| self.slow.is(node);
-            self.found.placement(&core.situation(), &stripe).choose_targets(&mut to_rebuild, is_slow);
-            if to_rebuild.len() < lacks {
-                outcome = Outcome::Partly;
-            }
-            let Some((index, targets)) = to_rebuild.first() else { return outcome };
-            let (index, target) = (*index, targets[0]);
-            let pause = match self.turn(&header, (index, target), waits_since).await {
-                Turn::Ours => break (memory, turn, (index, target)),
-                Turn::Theirs => POLL,
-                Turn::Done => {
-                    changed.insert(target);
-                    to_rebuild.remove(0);
-                    to_rebuild.iter_mut().for_each(|(_, targets)| targets.retain(|node| *node != target));
-                    lacks -= 1;
-                    if to_rebuild.is_empty() {
-                        return outcome;
-                    }
-                    // That holder is probably placing the other shards now.
-                    waits_since = None;
-                    self.lines.lock().repair_time(header.shard_len)
-                }
-            };
-            drop((memory, turn));
-            waits_since.get_or_insert_with(Instant::now);
-            tokio::time::sleep(pause).await;
-        };
+        let lacked = to_rebuild.len();
+        let (done, slots) = self.await_turn(&header, &mut to_rebuild, changed).await;
+        let lacks = lacked - done;
+        if to_rebuild.len() < lacks {
+            outcome = Outcome::Partly;
+        }
+        let Some(Slots { memory: _memory, fetch: turn, first }) = slots else { return outcome };
         let started = Instant::now();
         let is_confirmed = plan.condition != Condition::Unconfirmed;
         let work = async {

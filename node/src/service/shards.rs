@@ -12,7 +12,6 @@ use potluck_proto::proof;
 use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
 use potluck_proto::transport::{Answer, Caller, Role};
 use potluck_proto::wire::{self, Code, reply};
-use tokio::time::Instant;
 
 use super::device_of;
 use super::quota;
@@ -145,12 +144,8 @@ pub(super) fn rebuilding(
     node: NodeId,
     call: &wire::Rebuilding,
 ) -> Result<wire::RebuildingReply, wire::Error> {
-    let (stripe, index) = (wire::id("stripe", &call.stripe)?, call.index as usize);
-    let is_held = live_indices(&core.store.held(&stripe)).any(|held| held == index);
-    let takes = Duration::from_millis(call.takes_ms.into());
-    // The caller may know that the held shard is damaged.
-    let is_awaited = !core.awaited.assign((stripe, index), node, takes, Instant::now());
-    Ok(wire::RebuildingReply { is_held, is_awaited })
+    let shard = (wire::id("stripe", &call.stripe)?, call.index as usize);
+    Ok(core.assign_rebuild(shard, node, Duration::from_millis(call.takes_ms.into())))
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.

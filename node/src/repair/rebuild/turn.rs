@@ -1,23 +1,24 @@
 //! Asks a shard's new holder whether this node is the one to rebuild it. The rules are in [`sharing`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, reply, request};
+use tokio::sync::{AcquireError, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
 use super::{Round, is_whole_with};
 use crate::metrics::label::AuditResult;
-use crate::policy::census::live_indices;
 use crate::policy::sharing;
 use crate::repair::challenge::{CALL_DEADLINE, challenge_by};
 
 /// How often a node asks whether another one is done with a shard.
-pub(super) const POLL: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_secs(2);
 
-pub(super) enum Turn {
+enum Turn {
     Ours,
     /// Another holder is at it.
     Theirs,
@@ -25,7 +26,54 @@ pub(super) enum Turn {
     Done,
 }
 
+/// What a repair holds once its turn has come.
+pub(super) struct Slots<'a> {
+    pub(super) memory: Result<SemaphorePermit<'a>, AcquireError>,
+    pub(super) fetch: Result<SemaphorePermit<'a>, AcquireError>,
+    /// The shard that its target awaits from this node.
+    pub(super) first: (usize, NodeId),
+}
+
 impl Round<'_> {
+    /// Waits until this node is to rebuild the first of the `lacking` shards. It takes out those without a target, and
+    /// those that other holders place. Returns the number of the latter, and no slots if no shard is left.
+    pub(super) async fn await_turn(
+        &self,
+        header: &SignedHeader,
+        lacking: &mut Vec<(usize, Vec<NodeId>)>,
+        changed: &mut BTreeSet<NodeId>,
+    ) -> (usize, Option<Slots<'_>>) {
+        let (mut done, mut waits_since) = (0, None);
+        loop {
+            let memory = self.memory.acquire_many(self.slots(header)).await;
+            let fetch = self.fetches.acquire_many(self.slots(header)).await;
+            // Other repairs may have met refusals meanwhile.
+            let is_slow = |node: &NodeId| self.slow.is(node);
+            self.found.placement(&self.core.situation(), &header.id()).choose_targets(lacking, is_slow);
+            let Some((index, targets)) = lacking.first() else { return (done, None) };
+            let first @ (_, target) = (*index, targets[0]);
+            let pause = match self.turn(header, first, waits_since).await {
+                Turn::Ours => return (done, Some(Slots { memory, fetch, first })),
+                Turn::Theirs => POLL,
+                Turn::Done => {
+                    changed.insert(target);
+                    lacking.remove(0);
+                    lacking.iter_mut().for_each(|(_, targets)| targets.retain(|node| *node != target));
+                    done += 1;
+                    if lacking.is_empty() {
+                        return (done, None);
+                    }
+                    // That holder is probably placing the other shards now.
+                    waits_since = None;
+                    self.lines.lock().repair_time(header.shard_len)
+                }
+            };
+            drop((memory, fetch));
+            waits_since.get_or_insert_with(Instant::now);
+            sleep(pause).await;
+        }
+    }
+
     pub(super) fn is_shared(&self, header: &SignedHeader) -> bool {
         sharing::is_large(header.shard_len) && sharing::is_known_to_all(&self.view.table)
     }
@@ -41,7 +89,7 @@ impl Round<'_> {
     }
 
     /// In any doubt it is this node's turn. So a false answer delays a repair, but does not prevent it.
-    pub(super) async fn turn(
+    async fn turn(
         &self,
         header: &SignedHeader,
         (index, target): (usize, NodeId),
@@ -72,9 +120,7 @@ impl Round<'_> {
             return None;
         }
         if target == self.view.me {
-            let is_held = live_indices(&core.store.held(&stripe)).any(|held| held == index);
-            let is_awaited = !core.awaited.assign((stripe, index), target, takes, Instant::now());
-            return Some(wire::RebuildingReply { is_held, is_awaited });
+            return Some(core.assign_rebuild((stripe, index), target, takes));
         }
         let call = request::Kind::Rebuilding(wire::Rebuilding {
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),

@@ -43,7 +43,6 @@ impl ClubLife {
     /// The bytes of files that each member's share holds.
     pub(super) async fn rooms(&mut self) -> anyhow::Result<BTreeMap<String, u64>> {
         let accounts = field(&self.status(self.host()).await?, "shares");
-        tracing::info!(%accounts);
         let scheme = self.scheme().await?;
         let room = |account: &serde_json::Value| {
             let share = account["share_bytes"].as_u64().or(account["given_bytes"].as_u64())?;
