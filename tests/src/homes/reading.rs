@@ -21,14 +21,19 @@ use crate::cluster::Device;
 use crate::sim::{Household, Network, Ports};
 use crate::vaults::{have_settled, noise};
 
-/// The largest rate R for which the sum of min(uplink, R/k) is at least R. Each holder has one shard of a stripe.
+/// The greatest rate that the uplinks allow, if each stripe lies in `n` homes by chance and `k` of them must send.
 #[must_use]
-pub fn attainable(uplinks: &[f64], k: usize) -> f64 {
+pub fn attainable(uplinks: &[f64], k: usize, n: usize) -> f64 {
     let mut falling = uplinks.to_vec();
     falling.sort_by(|one, other| other.total_cmp(one));
+    let placements = Vec::from_iter((0..1_u32 << falling.len()).filter(|holders| holders.count_ones() as usize == n));
     // If the fastest few give all that they hold, the others must give the rest.
-    let beside = |fastest: usize| falling.iter().skip(fastest).sum::<f64>() * k as f64 / (k - fastest) as f64;
-    (0..k).map(beside).fold(f64::INFINITY, f64::min)
+    let beside = |fastest: usize| {
+        let lacking = |holders: &u32| k.saturating_sub((holders % (1 << fastest)).count_ones() as usize);
+        let rest = placements.iter().map(lacking).sum::<usize>() as f64 / (k * placements.len()) as f64;
+        falling.iter().skip(fastest).sum::<f64>() / rest
+    };
+    (0..falling.len()).map(beside).fold(f64::INFINITY, f64::min)
 }
 
 /// How the new computer reads.
@@ -78,15 +83,15 @@ impl Friends {
     async fn behind(routers: fn(usize) -> Option<Ports>, network: Network, seed: u64, count: usize) -> Result<Self> {
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
         let mut homes = Homes::behind(routers, network, seed, count, settings).await?;
-        if homes.session.scheme().n() < count {
-            // The attainable rate is that of stripes with a shard in each home.
-            let k = homes.session.scheme().k();
-            homes.choose(k as u32, (count - k) as u32).await?;
-        }
         homes.cluster.until("the replicas settle", Duration::from_secs(120), have_settled).await?;
         let mut friends = Self { folder: homes.cluster.new_folder()?, homes, uplinks: Vec::new(), devices: 0 };
         friends.set_uplinks(&vec![1000.0; count]).await?;
         Ok(friends)
+    }
+
+    /// Replaces the default scheme.
+    pub async fn choose(&mut self, k: u32, m: u32) -> Result<()> {
+        self.homes.choose(k, m).await
     }
 
     /// Writes a file of random bytes into the folder.
@@ -161,7 +166,7 @@ impl Friends {
         let state = session.state().await?;
         let snapshot = session.snapshots(&state).await?.pop().context("no backup")?.snapshot;
         let reader = session.reader(&state.at(&snapshot));
-        let cluster = &self.homes.cluster;
+        let (cluster, scheme) = (&self.homes.cluster, self.homes.session.scheme());
         let sent = || (0..cluster.len()).map(|number| cluster.network.passed(cluster.ip(number)).bytes).sum::<u64>();
         let measure = async {
             let began = Instant::now();
@@ -177,7 +182,7 @@ impl Friends {
             };
             Ok(ReadResult {
                 rate: bytes as f64 / MBIT / began.elapsed().as_secs_f64(),
-                attainable: attainable(&self.uplinks, self.homes.session.scheme().k()),
+                attainable: attainable(&self.uplinks, scheme.k(), scheme.n()),
                 fetched: (sent() - before) as f64 / bytes as f64,
             })
         };

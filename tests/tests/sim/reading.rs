@@ -8,9 +8,10 @@ use crate::{seconds, seed};
 
 #[test]
 fn a_line_gives_no_more_than_its_shard_of_each_stripe() {
-    assert_eq!(attainable(&[20.0, 20.0, 10.0, 5.0, 1.0], 2), 56.0);
-    assert_eq!(attainable(&[10.0, 100.0, 5.0], 2), 30.0);
-    assert_eq!(attainable(&[100.0, 0.0], 2), 0.0);
+    assert_eq!(attainable(&[20.0, 20.0, 10.0, 5.0, 1.0], 2, 5), 56.0);
+    assert_eq!(attainable(&[10.0, 100.0, 5.0], 2, 3), 30.0);
+    assert_eq!(attainable(&[100.0, 0.0], 2, 2), 0.0);
+    assert_eq!(attainable(&[100.0, 1.0, 1.0, 1.0], 1, 2), 6.0, "the fast line holds half of the stripes");
 }
 
 #[test]
@@ -18,6 +19,8 @@ fn a_line_gives_no_more_than_its_shard_of_each_stripe() {
 fn a_restore_uses_all_lines_and_leaves_one_that_turns_slow() {
     sim::run(seed(), between(), seconds(3600), async |network| {
         let mut friends = Friends::new(network, seed(), 5).await.unwrap();
+        // With so few stripes, chance would decide which lines hold them.
+        friends.choose(2, 3).await.unwrap();
         // Neighbours in the folder come from different backups.
         for night in 0..2 {
             for number in (night..120).step_by(2) {
@@ -29,6 +32,6 @@ fn a_restore_uses_all_lines_and_leaves_one_that_turns_slow() {
         let steady = friends.read(ReadJob::Restore).await.unwrap();
         assert!(steady.rate > 0.7 * steady.attainable && steady.fetched < 1.15, "{steady:?}");
         let slowed = friends.restore_with_change(seconds(5), 1, 0.1).await.unwrap();
-        assert!(slowed.rate > 0.8 * attainable(&[6.0, 3.0, 1.5, 0.3], 2) && slowed.fetched < 1.15, "{slowed:?}");
+        assert!(slowed.rate > 0.8 * attainable(&[6.0, 3.0, 1.5, 0.3], 2, 4) && slowed.fetched < 1.15, "{slowed:?}");
     });
 }
