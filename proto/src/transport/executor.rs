@@ -222,6 +222,19 @@ mod tests {
     }
 
     #[test]
+    fn a_long_queue_does_not_keep_the_last_thread_from_other_work() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let _entered = runtime.enter();
+        let (executor, (end, ended), (note, order)) = (Executor::threads(1), mpsc::channel(), mpsc::channel());
+        let _long = executor.start(move || ended.recv().map(|()| std::thread::sleep(threads::TIME_SLICE)));
+        let copy = note.clone();
+        let _next = executor.start(move || copy.send("next job"));
+        tokio::task::spawn_blocking(move || note.send("other work"));
+        end.send(()).unwrap();
+        assert_eq!(Vec::from_iter(order), ["other work", "next job"]);
+    }
+
+    #[test]
     fn a_runtime_that_has_shut_down_keeps_nobody_waiting() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let handle = runtime.handle().clone();

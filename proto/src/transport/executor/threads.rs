@@ -6,11 +6,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
 use crate::sync::Mutex;
+
+/// After this time a worker queues again for a thread, since the runtime's other blocking work may have none.
+pub(super) const TIME_SLICE: Duration = Duration::from_millis(10);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -99,8 +102,13 @@ struct Worker {
 
 impl Worker {
     fn work(mut self) {
+        let began = Instant::now();
         while let Some(job) = self.next_job() {
             job();
+            if began.elapsed() >= TIME_SLICE {
+                tokio::task::spawn_blocking(move || self.work());
+                return;
+            }
         }
     }
 
