@@ -144,7 +144,8 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
             // What silent nodes hold is a guess, which must stop no backup. Repair may have put it all on the others.
             let guessed = draft.spread.values().fold(account.taken_bytes, |left, told| left.saturating_sub(*told));
             let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 };
-            let allowed = share.max(borrowing) + (taken - claim.charged) + forgiven;
+            // A loan must take from no share, so it counts half of the guess.
+            let allowed = (share + forgiven).max(borrowing + forgiven / 2.0) + (taken - claim.charged);
             account.allowed_bytes = Some(allowed as u64);
         }
         let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / draft.daily);
