@@ -82,7 +82,7 @@ impl Friends {
 
     async fn behind(routers: fn(usize) -> Option<Ports>, network: Network, seed: u64, count: usize) -> Result<Self> {
         let settings = Settings { helper_budget: Some(ByteSize(0)), ..Settings::default() };
-        let mut homes = Homes::behind(routers, network, seed, count, settings).await?;
+        let homes = Homes::behind(routers, network, seed, count, settings).await?;
         homes.cluster.until("the replicas settle", Duration::from_secs(120), have_settled).await?;
         let mut friends = Self { folder: homes.cluster.new_folder()?, homes, uplinks: Vec::new(), devices: 0 };
         friends.set_uplinks(&vec![1000.0; count]).await?;

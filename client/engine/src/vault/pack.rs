@@ -297,7 +297,7 @@ mod tests {
     use potluck_proto::key::SecretKey;
     use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader};
 
-    use super::{Packer, Placed, Writer};
+    use super::{Packer, Placed, Writer, plain_stripe};
     use crate::vault::keys::VaultSecret;
     use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
     use crate::vault::seal::{Opener, Sealer};
