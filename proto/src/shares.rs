@@ -124,6 +124,30 @@ fn claims(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
     drafts.iter().zip(shares(disks, drafts)).map(|(draft, share)| Claim { share, charged: charged(draft) }).collect()
 }
 
+/// What each draft uses of its share for certain. What silent nodes hold is a guess, which must stop no backup.
+///
+/// So they count as holding little, as data beside the room must stay there. And that little is not charged, as repair
+/// may have put it all on the others.
+fn surely_charged(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<f64> {
+    if disks.are_sampled() {
+        return claims(disks, drafts, held).iter().map(|claim| claim.charged).collect();
+    }
+    let (mut drafts, mut all_held, mut guesses) = (drafts.to_vec(), held.clone(), Vec::new());
+    for Draft { account, spread, .. } in &mut drafts {
+        let told = spread.values().copied().fold(0, u64::saturating_add);
+        let mut least = told;
+        for (node, bytes) in disks.least_on_silent(spread, held) {
+            spread.insert(node, bytes);
+            let sum = all_held.entry(node).or_default();
+            (*sum, least) = (sum.saturating_add(bytes), least.saturating_add(bytes));
+        }
+        account.taken_bytes = account.taken_bytes.min(least);
+        guesses.push(account.taken_bytes.saturating_sub(told) as f64);
+    }
+    let claims = claims(disks, &drafts, &all_held);
+    claims.iter().zip(guesses).map(|(claim, guess)| (claim.charged - guess).max(0.0)).collect()
+}
+
 /// The accounts of these drafts, in their order. `held` is what some of the nodes hold.
 fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<Account> {
     let claims = claims(disks, drafts, held);
@@ -134,26 +158,25 @@ fn settle(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>) -> Vec<
     let unlent = lendable.min(HANDED_OUT * room) - sum(&|it| it.charged.max(it.share.unwrap_or(0.0)));
     let to_half = LENT_UNTIL * lendable - sum(&|it| it.charged);
     let contributions = disks.contributions();
-    let account = |(draft, claim): (&Draft, &Claim)| {
+    let account = |((draft, claim), surely_charged): ((&Draft, &Claim), f64)| {
         let mut account = draft.account.clone();
         let taken = account.taken_bytes as f64;
         account.given_bytes = draft.zone.as_deref().and_then(|zone| contributions.get(zone)).map_or(0, |it| it.given);
         if let Some(share) = claim.share {
             let borrowing = (claim.charged + to_half).min(claim.charged.max(share) + unlent);
             account.share_bytes = Some(share as u64);
-            // What silent nodes hold is a guess, which must stop no backup. Repair may have put it all on the others.
+            // A loan must take from no share, so it counts half of what silent nodes are guessed to hold.
             let guessed = draft.spread.values().fold(account.taken_bytes, |left, told| left.saturating_sub(*told));
-            let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 };
-            // A loan must take from no share, so it counts half of the guess.
-            let allowed = (share + forgiven).max(borrowing + forgiven / 2.0) + (taken - claim.charged);
-            account.allowed_bytes = Some(allowed as u64);
+            let forgiven = if disks.are_sampled() { 0.0 } else { guessed as f64 / 2.0 };
+            let left = (share - surely_charged).max(borrowing - claim.charged + forgiven);
+            account.allowed_bytes = Some((taken + left) as u64);
         }
         let days = account.allowed_bytes.map(|allowed| (allowed as f64 - taken) / draft.daily);
         let is_near = |days: &f64| draft.daily > 0.0 && (0.0..WARNING_DAYS).contains(days);
         account.days_left = days.filter(is_near).map(|days| days.ceil() as u64);
         account
     };
-    drafts.iter().zip(&claims).map(account).collect()
+    drafts.iter().zip(&claims).zip(surely_charged(disks, drafts, held)).map(account).collect()
 }
 
 /// What each of these nodes holds.

@@ -139,6 +139,19 @@ impl Disks {
         (spread.values().map(|bytes| *bytes as f64).sum::<f64>() - even).max(0.0)
     }
 
+    /// The least that each silent node holds of data with this `spread`: for its size, as much as the emptiest of those
+    /// that were `heard`.
+    pub(super) fn least_on_silent(
+        &self,
+        spread: &BTreeMap<NodeId, u64>,
+        heard: &BTreeMap<NodeId, u64>,
+    ) -> Vec<(NodeId, u64)> {
+        let (heard, silent): (Vec<_>, Vec<_>) = self.usable.iter().partition(|(node, _)| heard.contains_key(*node));
+        let fill = |(node, usable): (&NodeId, &u64)| *spread.get(node).unwrap_or(&0) as f64 / (*usable).max(1) as f64;
+        let least = heard.into_iter().map(fill).reduce(f64::min).unwrap_or(0.0);
+        silent.into_iter().map(|(node, usable)| (*node, (least * *usable as f64) as u64)).collect()
+    }
+
     /// Estimates the bytes on all nodes. Up to a third of the `answers` may exaggerate to use up somebody's room, so
     /// each counts as at most twice the others', per node or per usable byte.
     #[must_use]

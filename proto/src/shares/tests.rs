@@ -212,6 +212,21 @@ fn what_repair_has_rebuilt_for_an_absent_machine_counts_once() {
 }
 
 #[test]
+fn data_beside_the_room_stays_there_while_the_smallest_machine_is_away() {
+    let mut club = Club::new(&[400 * GB, 400 * GB, 400 * GB, 100 * GB]);
+    club.disks = Disks::of(&club.table, crate::stripe::Scheme::new(2, 2).unwrap());
+    [1, 2, 3].into_iter().for_each(|member| club.take(member, 70 * GB, 0));
+    for (books, gigabytes) in club.books.iter_mut().zip([60, 60, 10, 10]) {
+        books.taken.push(Taken { vault: long_mark(&vault(0)), bytes: gigabytes * GB, daily: 0 });
+    }
+    let left = |account: Account| account.allowed_bytes.unwrap().saturating_sub(account.taken_bytes);
+    let before = left(club.account(0));
+    club.books.pop();
+    let meanwhile = left(club.account(0));
+    assert!(before > 30 * GB && (before..before + 11 * GB).contains(&meanwhile), "{before}, then {meanwhile}");
+}
+
+#[test]
 fn books_that_were_not_asked_for_add_nothing_to_a_share() {
     let mut club = Club::new(&[100 * GB; 90]);
     (0..90).for_each(|member| club.take(member, 70 * GB, 0));
