@@ -144,6 +144,8 @@ pub(super) type Ticket = u64;
 pub(super) struct WriteSchedule {
     stripes: BTreeMap<Ticket, Stripe>,
     tickets: Ticket,
+    /// The last stripe to come of those that have left.
+    newest_left: Ticket,
     /// The member table's limit bounds this.
     helpers: BTreeMap<NodeId, Helper>,
     line: Meter,
@@ -199,8 +201,11 @@ impl WriteSchedule {
             return;
         };
         self.enter(ticket, helper.map_or(Stage::Left, Stage::With), now);
-        // A helper's downlink may be narrower than this uplink.
-        let is_slow = self.line.time_for(load.direct()).is_some_and(|direct| now - since > direct * 3 / 2);
+        // A helper's downlink may be narrower than this uplink. But all stripes are slow while they share the uplink,
+        // or if its rate was overrated.
+        self.newest_left = self.newest_left.max(ticket);
+        let allowed = if ticket < self.newest_left { 1.5 } else { HORIZON.into() };
+        let is_slow = self.line.time_for(load.direct()).is_some_and(|direct| now - since > direct.mul_f64(allowed));
         if let Some((node, _)) = helper.filter(|_| is_slow) {
             self.rest(node, now);
         }

@@ -118,6 +118,23 @@ fn a_helper_rests_for_its_own_faults_only_and_ever_longer() {
 }
 
 #[test]
+fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
+    let load = Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
+    let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
+    for is_overtaken in [false, true] {
+        let (mut schedule, now) = measured(load);
+        let [ticket, later] = [(); 2].map(|()| schedule.arrive(load, now));
+        assert_eq!([schedule.route(ticket, &offers, now), schedule.route(later, &[], now)], [Some(node(0)), None]);
+        if is_overtaken {
+            schedule.left(later, now + Duration::from_secs(8));
+        }
+        let end = now + Duration::from_secs(15);
+        schedule.left(ticket, end);
+        assert_eq!(schedule.is_useful(&offers[0], &load, end), !is_overtaken);
+    }
+}
+
+#[test]
 fn a_far_helper_saves_nothing_on_a_short_stripe() {
     let load = Load { data: 2 * SHARD / 10, shard: SHARD / 10, far: 3, is_followed: true };
     let (mut schedule, now) = measured(load);
