@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const LARGE: u32 = 128 << 10;
 
 /// The first holder's lead. A single damaged shard is rebuilt by then, and holders may differ on where it belongs.
-const LEAD: Duration = Duration::from_secs(30);
+const LEAD: Duration = Duration::from_secs(15);
 
 /// These versions rebuild without telling.
 const OLDER: [&str; 5] = ["potluck 0.1.", "potluck 0.2.", "potluck 0.3.", "potluck 0.4.", "potluck 0.5."];

@@ -94,7 +94,7 @@ fn a_friends_own_upload_slows_no_backup() {
 fn repair_does_not_wait_for_the_slowest_holder() {
     let repair = repairing::repair(seed(), &[20.0, 20.0, 20.0, 0.3], 80 << 20).unwrap();
     // The slowest line takes three minutes for one shard.
-    assert!(repair.seconds < 90.0, "{repair:?}");
+    assert!(repair.seconds < 55.0, "{repair:?}");
 }
 
 #[test]

@@ -336,7 +336,12 @@ impl Ledger {
         shortage.ready = (now - shortage.since >= wait).then(|| shortage.ready.unwrap_or(now));
         let due = match shortage.ready {
             Some(ready) if look.shares_repair && sharing::is_large(census.len) => {
-                ready.checked_add(sharing::takeover(turn))
+                let due = ready + sharing::takeover(turn);
+                if due > now {
+                    // The lines would idle until the next pass.
+                    self.agenda.add(stripe, due, Cause::Search);
+                }
+                Some(due)
             }
             Some(ready) => ready.checked_add(grace::takeover(turn, config.survey_interval)),
             None => shortage.since.checked_add(wait),
