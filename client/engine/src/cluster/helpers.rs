@@ -28,6 +28,9 @@ const SMALL: u32 = 1 << 20;
 /// Most helpers that are asked whether they are ready for one stripe, and the time for each answer.
 const ASKED: (usize, Duration) = (4, Duration::from_secs(5));
 
+/// These versions offer help, but send no time stamps. While they fill their uplinks, all that is sent to them crawls.
+const UNSTAMPED: [&str; 3] = ["potluck 0.3.", "potluck 0.4.", "potluck 0.5."];
+
 #[derive(Default)]
 pub(super) struct Helpers(Mutex<WriteSchedule>);
 
@@ -152,7 +155,9 @@ impl Cluster {
             let is_apart = !self.calls.is_relayed(node) && !self.calls.is_in_house(node);
             is_apart.then_some(Offer { node: *node, shards, round_trip })
         };
-        view.up.iter().filter(helps).filter_map(offer).collect()
+        let is_older = |software: &str| UNSTAMPED.iter().any(|older| software.starts_with(older));
+        let stamps = |node: &&NodeId| view.table.record(node).is_some_and(|record| !is_older(&record.software));
+        view.up.iter().filter(helps).filter(stamps).filter_map(offer).collect()
     }
 
     /// Starts a stripe's departure. Returns its helper, unless it goes directly.
