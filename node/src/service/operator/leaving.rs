@@ -31,6 +31,10 @@ const VAULTS_NAMED: usize = 12;
 /// Time for counting the room on the other nodes. The operator's command waits ten seconds for the whole answer.
 const COUNT_DEADLINE: Duration = Duration::from_secs(7);
 
+/// After a join, the copies that have moved can fill a disk for as long as they lie in its trash.
+const WAIT_FOR_TRASH: &str =
+    ". If a node is full only because of its trash, wait: by default that is emptied within a week";
+
 /// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
 pub(super) async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
     core.leave().await.map_err(|error| {
@@ -113,12 +117,14 @@ fn too_wide(core: &Core, kinds: &[StripeKind], now: bool) -> Option<String> {
     let wide: usize = kinds.iter().filter(|kind| needed(kind) > left).map(|kind| kind.stripes).sum();
     let widest = kinds.iter().map(needed).max()?;
     let vaults = BTreeSet::from_iter(kinds.iter().filter(|kind| needed(kind) > ring).map(|kind| kind.vault));
+    let is_any_full = now && view.ring.nodes().iter().any(|node| *node != view.me && !view.table.takes_shards(node));
     (wide > 0).then(|| {
         format!(
             "Without this node {left} remain{how}, but {wide} of the stripes here need as many as {widest} nodes: \
              some of their shards have no other place, and this node cannot become empty before enough other nodes \
-             join{}",
-            ways_to_narrow(&view.table, &vaults, ring)
+             join{}{}",
+            ways_to_narrow(&view.table, &vaults, ring),
+            if is_any_full { WAIT_FOR_TRASH } else { "" }
         )
     })
 }

@@ -180,11 +180,20 @@ impl ClubLife {
         let cluster = &mut self.desk.cluster;
         cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
         let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.core().left());
-        if let Err(error) = cluster.until("the machine has left", Duration::from_secs(1800), has_left).await {
-            let why = cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
-            bail!("{error}; it says {why:?}{}", self.leftovers(machine));
+        let mut has_waited = false;
+        while let Err(error) =
+            self.desk.cluster.until("the machine has left", Duration::from_secs(1800), has_left).await
+        {
+            let why = self.desk.cluster.operate_at(machine, admin::Kind::Weigh(admin::Leave {})).await?.text;
+            // The member does what it is told, once.
+            if has_waited || !why.contains("emptied within a week") {
+                bail!("{error}; it says {why:?}{}", self.leftovers(machine));
+            }
+            self.report.remedies.insert("wait-for-trash".into());
+            self.pass_days(7).await;
+            has_waited = true;
         }
-        cluster.stop(machine).await;
+        self.desk.cluster.stop(machine).await;
         self.pass_days(1).await;
         self.check_forecast(forecast.clone()).await?;
         self.after_departure(&forecast).await
