@@ -78,7 +78,7 @@ enum Command {
     #[cfg(feature = "embedded")]
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
-    Status(cluster::reports::StatusOptions),
+    Status(status::StatusCommand),
     /// Show what this computer's backup lacks, and mend or accept that
     Gaps(gaps::Gaps),
     /// Open your page in the browser: see the backups, find files and put them back
@@ -141,7 +141,7 @@ enum Command {
     Cat(files::get::Cat),
     /// List files in the vault
     Ls(files::list::Ls),
-    /// Show details of paths in the vault
+    /// Show details of paths in the vault, and which machines hold a file's pieces
     Stat(files::list::Stat),
     /// Copy inside the vault, without moving a byte
     Cp(files::change::Cp),
@@ -207,7 +207,7 @@ impl Command {
             Self::Recover(command) => &command.options,
             #[cfg(feature = "embedded")]
             Self::Leave(command) => &command.options,
-            Self::Status(command) => &command.options,
+            Self::Status(command) => &command.source.options,
             Self::Gaps(command) => &command.options,
             Self::Open(command) => &command.options,
             Self::Pause(command) => &command.options,
@@ -402,7 +402,7 @@ fn exit_code(ended: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
     ended.unwrap_or_else(|error| {
         let failure = Failure::of(&error);
         if !failure.silent {
-            screen.error(&failure::text(&error), failure.code);
+            screen.fail(failure::message(&error), failure.code);
         }
         failure.code
     })
@@ -433,7 +433,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             #[cfg(feature = "embedded")]
             Command::Leave(args) => setup::leave(&context()?, args).await,
             #[cfg(feature = "embedded")]
-            Command::Service(step) => step.run().map(|()| ExitCode::Success),
+            Command::Service(step) => step.run().await.map(|()| ExitCode::Success),
             Command::Give(args) => Box::pin(backups::gifts::give(&context()?, args)).await,
             Command::Receive(args) => Box::pin(backups::gifts::receive(&context()?, args)).await,
             Command::Drill(args) => backups::drill::drill(&context()?, args).await,

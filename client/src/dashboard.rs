@@ -2,6 +2,7 @@
 //!
 //! The browser chooses only the period. The queries come from the shipped file.
 
+mod panels;
 mod prometheus;
 
 use std::net::Ipv4Addr;
@@ -16,27 +17,27 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use potluck_web::{Access, Bounded, Limits, Line, look};
-use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-pub(crate) use self::prometheus::{Prometheus, Scrape};
-
-const GRAFANA: &str = include_str!("dashboard/grafana.json");
+use self::panels::PanelSource;
+pub(crate) use self::prometheus::{ClusterLabel, Prometheus, Scrape};
 
 /// The periods that the page offers, in seconds.
 const PERIODS: [u64; 5] = [900, 21_600, 86_400, 604_800, 2_592_000];
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const ASSETS: [(&str, &str, &str); 7] = [
+const ASSETS: [(&str, &str, &str); 9] = [
     ("/", "text/html; charset=utf-8", include_str!("dashboard/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/page.css", "text/css; charset=utf-8", include_str!("dashboard/web/page.css")),
     ("/icon.svg", "image/svg+xml", look::ICON),
     ("/panels.js", SCRIPT, include_str!("dashboard/web/panels.js")),
+    ("/fields.js", SCRIPT, include_str!("dashboard/web/fields.js")),
+    ("/graph.js", SCRIPT, include_str!("dashboard/web/graph.js")),
+    ("/ring.js", SCRIPT, include_str!("dashboard/web/ring.js")),
     ("/page/web/dom.js", SCRIPT, include_str!("page/web/dom.js")),
-    ("/page/web/plain.js", SCRIPT, include_str!("page/web/plain.js")),
 ];
 
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
@@ -59,10 +60,9 @@ pub(crate) struct Dashboard {
 }
 
 impl Dashboard {
-    /// `cluster` is the value of that label.
     pub(crate) async fn serve(
         prometheus: Prometheus,
-        cluster: String,
+        cluster: ClusterLabel,
         demo: Option<mpsc::Sender<DemoButton>>,
     ) -> anyhow::Result<Self> {
         let source = Arc::new(PanelSource { prometheus, cluster, is_demo: demo.is_some() });
@@ -72,7 +72,7 @@ impl Dashboard {
         }
         for seconds in PERIODS {
             let source = source.clone();
-            routes = routes.route(&format!("/panels/{seconds}"), get(move || source.answer(seconds)));
+            routes = routes.route(&format!("/panels/{seconds}"), get(move || answer(source, seconds)));
         }
         for (path, button) in [("/kill", DemoButton::Kill), ("/revive", DemoButton::Revive)] {
             let Some(demo) = demo.clone() else { break };
@@ -104,33 +104,9 @@ async fn guard(ConnectInfo(line): ConnectInfo<Line>, request: Request, next: Nex
     response
 }
 
-struct PanelSource {
-    prometheus: Prometheus,
-    cluster: String,
-    is_demo: bool,
-}
-
-impl PanelSource {
-    async fn answer(self: Arc<Self>, seconds: u64) -> Response {
-        match tokio::task::spawn_blocking(move || self.panels(seconds)).await.map_err(Into::into).flatten() {
-            Ok(panels) => Json(panels).into_response(),
-            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")).into_response(),
-        }
-    }
-
-    /// The panels of the first row. Each of their targets gets its `result`.
-    fn panels(&self, seconds: u64) -> anyhow::Result<Value> {
-        let mut grafana: Value = serde_json::from_str(GRAFANA)?;
-        let all = grafana["panels"].as_array_mut().context("the dashboard has no panels")?;
-        let mut panels = Vec::from_iter(all.drain(1..).take_while(|panel| panel["type"] != "row"));
-        let end = crate::machine::now_ms() / 1000;
-        let start = end.saturating_sub(seconds);
-        for target in panels.iter_mut().filter_map(|panel| panel["targets"].as_array_mut()).flatten() {
-            let query = target["expr"].take().as_str().unwrap_or_default().replace("$cluster", &self.cluster);
-            target["result"] = self.prometheus.query(&query, (target["instant"] != true).then_some(start..end))?;
-        }
-        Ok(
-            json!({ "panels": panels, "start": start, "end": end, "step": seconds / prometheus::POINTS, "is_demo": self.is_demo }),
-        )
+async fn answer(source: Arc<PanelSource>, seconds: u64) -> Response {
+    match tokio::task::spawn_blocking(move || source.board(seconds)).await.map_err(Into::into).flatten() {
+        Ok(board) => Json(board).into_response(),
+        Err(error) => (StatusCode::BAD_GATEWAY, format!("{error:#}")).into_response(),
     }
 }

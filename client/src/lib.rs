@@ -10,13 +10,16 @@
 //! | `nodes` | starts three nodes in its own process, and stores a file on them |
 
 mod agent;
+mod child;
 #[doc(hidden)]
 pub mod cli;
 #[cfg(feature = "embedded")]
 mod dashboard;
+mod explain;
 mod machine;
 #[cfg(unix)]
 pub mod mount;
+mod operations;
 mod os;
 mod page;
 

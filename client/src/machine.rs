@@ -1,40 +1,36 @@
 //! What Potluck sets up on this machine: a node with its service, a vault, and a nightly backup with its agent.
 //!
-//! `ways` holds the questions of a set-up, and `join` and `leave` the order of the steps and their guards. Nothing here
-//! reads a terminal or prints. A front end presents the questions, and finds the words for each notice and error.
+//! `join` has the steps of a set-up, and `node` the calls to the node. The operations say when they run. Nothing here
+//! reads a terminal or prints.
 
 pub(crate) mod agent;
 pub(crate) mod agent_folder;
 pub(crate) mod agent_report;
 pub(crate) mod awake;
 #[cfg(feature = "embedded")]
-mod container;
+pub(crate) mod container;
 pub(crate) mod copies;
 #[cfg(feature = "embedded")]
 pub(crate) mod elevation;
-mod error;
+pub(crate) mod error;
 pub(crate) mod gateway;
 #[cfg(feature = "embedded")]
 pub(crate) mod host;
 pub(crate) mod job;
 #[cfg(feature = "embedded")]
 pub(crate) mod join;
-#[cfg(feature = "embedded")]
-pub(crate) mod leave;
 pub(crate) mod line;
 #[cfg(feature = "embedded")]
-mod nightly;
+pub(crate) mod nightly;
 #[cfg(feature = "embedded")]
 pub(crate) mod node;
 pub(crate) mod os;
 #[cfg(feature = "embedded")]
-mod retiring;
+pub(crate) mod retiring;
 pub(crate) mod scheduled;
 #[cfg(feature = "embedded")]
 pub(crate) mod service;
 mod waiting;
-#[cfg(feature = "embedded")]
-pub(crate) mod ways;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

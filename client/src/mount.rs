@@ -32,7 +32,7 @@ pub use self::leftovers::{upload, upload_accepting_loss};
 pub use self::news::News;
 pub(crate) use self::news::amount;
 pub use self::place::{Claim, Place};
-pub(crate) use potluck_engine::volume::conflicts::new_conflicts;
+pub(crate) use potluck_engine::volume::conflicts::{new_conflicts, note_conflicts};
 pub use potluck_engine::volume::settings::{Settings, Shows};
 pub use potluck_engine::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
 pub use potluck_engine::volume::{Event, UploadError, Volume};
@@ -53,6 +53,9 @@ const SAID_AGAIN: Duration = Duration::from_secs(60);
 
 /// How long the last upload may take after SIGTERM or SIGHUP. Container runtimes kill after ten seconds.
 const GRACE: Duration = Duration::from_secs(5);
+
+/// How long a mount that ends still fetches names.
+const LAST_NAMES: Duration = Duration::from_secs(1);
 
 /// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if the cluster has every change.
 ///
@@ -95,7 +98,8 @@ pub async fn run(
 
     let (sender, others) = mpsc::channel(EVENTS_LIMIT);
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move { volume.run().await });
+    let running = volume.clone();
+    tasks.spawn(async move { running.run().await });
     tasks.spawn(leftovers::upload_all(session.clone(), sender));
     let mut life = Life { tell, signals, events, others, haste: Haste::None };
     let served = life.serve(&attachment, end, keeper.as_ref()).await;
@@ -103,6 +107,10 @@ pub async fn run(
         Some(keeper) => life.upload_rest(keeper).await,
         None => Ok(()),
     };
+    // The next mount goes on with what is left. Until then, the offline state is the one before.
+    if life.haste != Haste::AtOnce {
+        let _ = tokio::time::timeout(LAST_NAMES, volume.fetch_names()).await;
+    }
     tasks.shutdown().await;
     match keeper {
         Some(keeper) => keeper.finish(uploaded).await.and(served),

@@ -37,13 +37,19 @@ pub(crate) fn caches() -> Vec<std::path::PathBuf> {
     std::env::home_dir().iter().flat_map(|home| CACHES.map(|name| home.join(name))).collect()
 }
 
-/// The command that installs Prometheus.
+/// How to install Prometheus on this system.
 #[cfg(feature = "embedded")]
-pub(crate) fn prometheus_installer() -> &'static str {
+pub(crate) fn how_to_install_prometheus() -> &'static str {
+    let has = |program: &str| std::path::Path::new("/usr/bin").join(program).exists();
     match std::env::consts::OS {
-        "macos" => "brew install prometheus",
-        "windows" => "scoop install prometheus",
-        _ if std::path::Path::new("/usr/bin/pacman").exists() => "sudo pacman -S prometheus",
-        _ => "sudo apt install prometheus",
+        "macos" => "Install it with 'brew install prometheus'",
+        "windows" => "Install it with 'scoop install prometheus'",
+        _ if has("pacman") => "Install it with 'sudo pacman -S prometheus'",
+        _ if has("apt") => {
+            "Install it with 'sudo apt install --no-install-recommends prometheus'. That package also starts a service \
+             that opens port 9090 to your network. Potluck does not need it: 'sudo systemctl disable --now prometheus' \
+             ends it"
+        }
+        _ => "Install your system's package, or put the program from https://prometheus.io/download into your PATH",
     }
 }

@@ -2,13 +2,13 @@
 
 mod browse;
 mod calls;
+mod deleted;
 mod files;
 mod folders;
 mod guard;
 mod guiding;
 mod lan;
 mod putting;
-pub(crate) mod selection;
 mod storage;
 pub(crate) mod thumbnail;
 mod visit;
@@ -20,11 +20,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::Router;
 use axum::extract::{ConnectInfo, FromRequest, Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
+use axum::{Json, Router};
+use potluck_engine::message::Message;
 use potluck_proto::sync::Mutex;
 use potluck_web::{Bounded, Limits, Line, look};
 use tokio::net::TcpListener;
@@ -33,6 +34,7 @@ use self::lan::Lan;
 #[cfg(feature = "embedded")]
 pub(crate) use self::visit::Key;
 use self::visit::Visit;
+use crate::explain;
 use crate::machine::agent_folder::{AgentFolder, is_same};
 use crate::session::Home;
 
@@ -49,7 +51,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The page's own files: path, type and text. They hold no data.
-const ASSETS: [(&str, &str, &str); 23] = [
+const ASSETS: [(&str, &str, &str); 24] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
     ("/icon.svg", "image/svg+xml", look::ICON),
@@ -69,7 +71,8 @@ const ASSETS: [(&str, &str, &str); 23] = [
     ("/doors.js", SCRIPT, include_str!("page/web/doors.js")),
     ("/errand.js", SCRIPT, include_str!("page/web/errand.js")),
     ("/nights.js", SCRIPT, include_str!("page/web/nights.js")),
-    ("/plain.js", SCRIPT, include_str!("page/web/plain.js")),
+    ("/questions.js", SCRIPT, include_str!("page/web/questions.js")),
+    ("/remaining.js", SCRIPT, include_str!("page/web/remaining.js")),
     ("/storage.js", SCRIPT, include_str!("page/web/storage.js")),
     ("/copies.js", SCRIPT, include_str!("page/web/copies.js")),
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
@@ -171,10 +174,9 @@ async fn call(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line
     let Some(visit) = page.admit(&line, |visit| is_same(&visit.secret, shown).then(|| visit.clone())) else {
         return guard::locked();
     };
-    answer(async {
-        calls::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
-    })
-    .await
+    let work =
+        async { calls::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await };
+    in_time(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
 
 /// A browser sends no header with a picture, a film or a download. Their address holds a ticket for that file alone.
@@ -187,13 +189,16 @@ async fn file(
     let Some((visit, ticket)) = page.admit(&line, |visit| Some((visit.clone(), visit.ticket(&shown)?))) else {
         return guard::locked();
     };
-    answer(files::serve(visit, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()))).await
+    let work = files::serve(visit, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()));
+    // The browser itself shows this answer.
+    in_time(work).await.unwrap_or_else(|(status, message)| {
+        (status, if message.plain.is_empty() { message.text } else { message.plain }).into_response()
+    })
 }
 
-async fn answer(work: impl Future<Output = anyhow::Result<Response>>) -> Response {
+async fn in_time(work: impl Future<Output = anyhow::Result<Response>>) -> Result<Response, (StatusCode, Message)> {
     match tokio::time::timeout(ANSWER_DEADLINE, Box::pin(work)).await {
-        Ok(Ok(response)) => response,
-        Ok(Err(error)) => (StatusCode::UNPROCESSABLE_ENTITY, visit::plainly(&error)).into_response(),
-        Err(_) => (StatusCode::GATEWAY_TIMEOUT, "the machines have not answered in time").into_response(),
+        Ok(answer) => answer.map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, explain::failure(&error))),
+        Err(_) => Err((StatusCode::GATEWAY_TIMEOUT, Message::plain("the machines have not answered in time"))),
     }
 }

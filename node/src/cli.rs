@@ -12,7 +12,6 @@ mod disks;
 mod doctor;
 mod fsck;
 pub(crate) mod invite;
-mod keep;
 mod key;
 mod leave;
 mod meet;
@@ -22,54 +21,46 @@ mod store;
 mod trust;
 mod vaults;
 mod watch;
-mod which;
 
 use std::io::{self, IsTerminal, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_proto::clocks;
 use potluck_proto::club::Change;
-use potluck_proto::durable;
-use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::id::NodeId;
 use potluck_proto::invite::Invitation;
-use potluck_proto::member::{MemberTable, TableSync};
+use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
 use potluck_proto::text::Text;
-use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
-use potluck_proto::wire::{self, admin, reply, request};
-use rand::SeedableRng;
+use potluck_proto::wire;
 
 use crate::config::zone;
 use crate::config::{Config, ConfigArgs, path, variable};
-use crate::core::{Ended, LISTENING};
+pub use crate::control::About;
+use crate::control::error::said_once;
+use crate::control::operator::Operator;
+use crate::control::which::Which;
+use crate::control::{Decision, keep, setup};
+use crate::core::Ended;
 use crate::identity::IdentityError;
-use crate::membership::gate::OperatorGate;
-use crate::membership::join::{JoinError, find_again, join, why};
+use crate::membership::join::JoinError;
 use crate::monitoring::page::status_json;
 use crate::network::reach;
 use crate::node::Node;
 use crate::os::{self, owner};
-use crate::parts::{Parts, bind_udp, system_clock};
+use crate::parts::Parts;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log};
-pub use about::About;
-use potluck_proto::human::{Address, Span, many, rough};
+use potluck_proto::human::{Address, Span, many, rough, shell_word};
 pub use reports::reports;
-use which::Which;
 
 #[doc(hidden)]
 pub use crate::released::cli::*;
-
-/// Timeout of a call to the running node.
-const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Longest input accepted, in bytes.
 const INPUT_LIMIT: u64 = 64 << 10;
@@ -238,19 +229,6 @@ fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
-fn said_once(error: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
-}
-
 async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
     match command {
         NodeCommand::Init(start) => init(start).await,
@@ -260,10 +238,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::About(args) => about::about(args).await,
         NodeCommand::LockKey(own) => key::lock(&own.data).await,
-        NodeCommand::ShowKey(own) if identity::is_key_locked(&own.data) => {
-            bail!("the cluster's key is locked away: only your paper has its words")
-        }
-        NodeCommand::ShowKey(own) => key::show(&identity::cluster_key(&own.data)?).map(|()| DONE),
+        NodeCommand::ShowKey(own) => key::show(&crate::control::key::on_disk(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
         NodeCommand::Run(args) => {
             let ran = async { run_node(args.load()?).await };
@@ -304,14 +279,10 @@ fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
     data.filter(|_| is_denied).and_then(owner::advice).map_or(error, |advice| anyhow::anyhow!("{said}. {advice}"))
 }
 
-fn rng() -> anyhow::Result<rand::rngs::StdRng> {
-    rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("cannot get random bytes from the system")
-}
-
 async fn init(mut start: Start) -> anyhow::Result<u8> {
     let config = consent::load(&mut start.config).await?;
-    let change = keep::Change::plan(&config, &start.config)?;
-    let (cluster_key, cert) = identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?;
+    let change = keep::Change::plan(&config, &start.config, is_typed)?;
+    let (cluster_key, cert) = setup::found(&config)?;
     // A failure must not hide the words.
     let kept = change.map_or(Ok(()), keep::Change::write);
     say!("Cluster {} is founded.\n", cert.cluster());
@@ -322,11 +293,11 @@ async fn init(mut start: Start) -> anyhow::Result<u8> {
     key::show(&cluster_key)?;
     say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
     kept?;
-    shares::begin(&config.data, &cluster_key).context("shares are still off: see 'potluck node shares'")?;
+    setup::begin_shares(&config.data, &cluster_key)?;
     if start.run {
         return run_node(config).await;
     }
-    say!("Next: potluck node run --data {}", config.data.display());
+    say!("Next: potluck node run --data {}", shell_word(&config.data));
     Ok(DONE)
 }
 
@@ -336,28 +307,18 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
         "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
         text => text.parse()?,
     };
-    match &mut token {
-        Invitation::Short(token) => token.doors.extend(args.node.clone()),
-        Invitation::Single(token) => drop(token.addresses.splice(..0, meet::addresses(&args.node).await?)),
-    }
+    setup::add_doors(&mut token, &args.node).await?;
     let doors = token.doors();
     let config = consent::load(&mut args.start.config).await?;
-    let change = keep::Change::plan(&config, &args.start.config)?;
-    let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
-    let zone = config.zone.as_deref().unwrap_or_default();
+    let change = keep::Change::plan(&config, &args.start.config, is_typed)?;
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
-    let (cert, has) = if is_member {
-        (find_again(&config.data, token, &bind).await, "was a member already, and has updated its addresses for")
-    } else {
-        (join(&config.data, token, zone, &bind, &mut rng()?).await, "has joined")
-    };
-    let cert = match cert {
-        Err(JoinError::Identity(IdentityError::Locked(_))) if is_member && !args.start.run && change.is_none() => {
+    let has = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
+    let is_running =
+        |error: &anyhow::Error| matches!(error.downcast_ref(), Some(JoinError::Identity(IdentityError::Locked(_))));
+    let cert = match setup::join(&config, token).await {
+        Err(error) if is_running(&error) && is_member && !args.start.run && change.is_none() => {
             eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
             return meet::meet(&config.data, &doors).await;
-        }
-        Err(error @ JoinError::Unreachable(_)) if doors.iter().all(Address::is_inner) => {
-            bail!("this token works only inside the inviter's own network, and {error}")
         }
         cert => cert?,
     };
@@ -373,29 +334,27 @@ async fn join_cluster(mut args: JoinArgs) -> anyhow::Result<u8> {
         );
     }
     if let Some(place) = args.node.first() {
-        say!("If the running node finds no other: potluck node meet {place} --data {}", config.data.display());
+        say!("If the running node finds no other: potluck node meet {place} --data {}", shell_word(&config.data));
     }
     if args.start.run {
         let config = Config { zone: None, ..config };
         return run_node(config).await;
     }
-    say!("Next: potluck node run --data {}", config.data.display());
+    say!("Next: potluck node run --data {}", shell_word(&config.data));
     Ok(DONE)
 }
 
 fn set(args: &ConfigArgs) -> anyhow::Result<u8> {
-    let config = args.load()?;
-    let (_, cert) = identity::operator(&config.data)?;
-    let is_moved = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
-    anyhow::ensure!(!is_moved, "a node cannot change its zone: let it leave, and join again");
-    match keep::Change::plan(&config, args)? {
-        Some(change) => {
-            change.write()?;
-            say!("The settings are kept. Restart the node to use them.");
-        }
-        None => say!("Nothing has changed."),
+    match setup::set(args, is_typed)? {
+        true => say!("The settings are kept. Restart the node to use them."),
+        false => say!("Nothing has changed."),
     }
     Ok(DONE)
+}
+
+/// Whether the command line has this flag. The parsed settings do not tell it from its variable.
+fn is_typed(flag: &str) -> bool {
+    std::env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
 }
 
 fn host_name() -> Option<NodeName> {
@@ -444,111 +403,25 @@ async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     ended
 }
 
-/// A connection to the local running node, authenticated with that node's own key.
-struct Operator {
-    endpoint: Endpoint,
-    peer: Peer,
-    cluster: ClusterId,
-    is_key_locked: bool,
-    /// The node's folder.
-    data: PathBuf,
-    /// The cluster's key, once its words were read.
-    lent: std::cell::OnceCell<[u8; 32]>,
+/// Connects for a command, which asks for the cluster's key where it needs that.
+fn connect(data: &Path) -> anyhow::Result<Operator> {
+    let mut operator = Operator::connect(data)?;
+    // Any machine takes the words. A script on one that never had the key is refused by the node, and is not read from.
+    let asks = identity::is_key_locked(data) || (!identity::governs(data) && io::stdin().is_terminal());
+    operator.ask_key = asks.then_some(key::ask);
+    Ok(operator)
 }
 
-impl Operator {
-    fn connect(data: &Path) -> anyhow::Result<Self> {
-        let (key, cert) = identity::operator(data)?;
-        let path = data.join(LISTENING);
-        let listening = durable::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let listening = listening.with_context(|| {
-            format!("the node in {} has never run: start it with 'potluck node run'", data.display())
-        })?;
-        let address: SocketAddr = String::from_utf8_lossy(&listening)
-            .trim()
-            .parse()
-            .with_context(|| format!("{} holds no address: restart the node to rewrite it", path.display()))?;
-        // `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off while the node runs.
-        let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
-        let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let (node, cluster) = (cert.node(), cert.cluster());
-        let gate = Arc::new(OperatorGate { cert });
-        let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
-        let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
-        let is_key_locked = identity::is_key_locked(data);
-        Ok(Self { endpoint, peer, cluster, is_key_locked, data: data.into(), lent: Default::default() })
+/// Resolves a name or an id prefix to a node.
+async fn find_node(operator: &Operator, which: &Which) -> anyhow::Result<NodeId> {
+    if let Some(node) = which.whole() {
+        return Ok(node);
     }
-
-    /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.
-    async fn close(self) {
-        self.endpoint.close(Duration::ZERO).await;
-    }
-
-    async fn call(&self, request: request::Kind) -> anyhow::Result<reply::Kind> {
-        match self.endpoint.call(&self.peer, request, Vec::new(), DEADLINE).await {
-            Ok((reply, _)) => Ok(reply),
-            Err(CallError::Refused(error)) => bail!("{}", error.message),
-            Err(error) => {
-                bail!(
-                    "the node does not answer ({}): is it running? Start it with 'potluck node run', or with \
-                     'potluck join' if that set it up. A node that has just started reads its store first, and shows \
-                     the progress in its log and on its HTTP page",
-                    why(&error)
-                )
-            }
-        }
-    }
-
-    async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
-        if self.is_key_locked && key::is_needed(&kind) && self.lent.get().is_none() {
-            let seed = key::ask(self.cluster)?;
-            self.lent.get_or_init(|| seed);
-        }
-        let cluster_key = self.lent.get().map(|seed| seed.to_vec().into()).unwrap_or_default();
-        match self.call(request::Kind::Admin(wire::Admin { kind: Some(kind), cluster_key })).await? {
-            reply::Kind::Admin(reply) => Ok(reply),
-            _ => bail!("the node sent an unexpected reply"),
-        }
-    }
-
-    /// Resolves a name or an id prefix to a node.
-    async fn find(&self, which: &Which) -> anyhow::Result<NodeId> {
-        if let Some(node) = which.whole() {
-            return Ok(node);
-        }
-        Ok(which.find(&self.members().await?)?)
-    }
-
-    /// Fetches the node's member table.
-    async fn members(&self) -> anyhow::Result<MemberTable> {
-        let (mut table, mut sync) = (MemberTable::new(self.cluster), TableSync::new(None));
-        loop {
-            let digest = table.digest();
-            let call = request::Kind::Members(sync.call(digest, table.marks(&digest)));
-            let reply::Kind::Members(reply) = self.call(call).await? else {
-                bail!("the node sent an unexpected reply")
-            };
-            let merged = table.merge(&reply.table.unwrap_or_default());
-            if !reply.more {
-                return Ok(table);
-            }
-            anyhow::ensure!(
-                merged.news > 0,
-                "the node's member table cannot be read: is this program older than the node?"
-            );
-        }
-    }
-
-    async fn status(&self) -> anyhow::Result<wire::StatusReply> {
-        match self.call(request::Kind::Status(wire::Status::default())).await? {
-            reply::Kind::Status(status) => Ok(status),
-            _ => bail!("the node sent an unexpected reply"),
-        }
-    }
+    Ok(which.find(&operator.members().await?)?)
 }
 
 async fn status(args: StatusArgs) -> anyhow::Result<u8> {
-    let operator = Operator::connect(&args.own.data)?;
+    let operator = connect(&args.own.data)?;
     let status = operator.status().await?;
     // Ignore a failure: the status matters most when the node is in trouble.
     let members = operator.members().await.ok();
@@ -578,6 +451,10 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     row("members", format!("{} up of {}", status.members_up, status.members));
     if let Some(found) = &status.reach {
         row("reached", reach::told(found));
+        if found.is_on_dht {
+            let unasked = if found.is_dht_undecided { ", by the founder's choice: set dht to on or off" } else { "" };
+            row("published", format!("its address, on BitTorrent's DHT{unasked}"));
+        }
     }
     let full = if status.full { ", full: it takes no new shards" } else { "" };
     row("space", format!("{} used of {}{full}", rough(status.used), rough(status.capacity)));
@@ -632,7 +509,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     if status.left {
         row("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {
-        row("leaving", format!("{} shards still here; {}", status.shards, leave::CANCEL));
+        row("leaving", format!("{} shards still here; {}", status.shards, crate::control::leave::CANCEL));
     }
     row("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
     print(&rows)?;
@@ -656,13 +533,13 @@ fn looked_after(status: &wire::StatusReply) -> String {
 }
 
 async fn declare_lost(args: &StateArgs) -> anyhow::Result<(NodeId, String)> {
-    let mut operator = Operator::connect(&args.own.data)?;
-    let node = operator.find(&args.node).await?;
+    let mut operator = connect(&args.own.data)?;
+    let node = find_node(&operator, &args.node).await?;
     // The survivor of two needs no words.
-    operator.is_key_locked &= operator.members().await?.partner(operator.peer.key.into()) != Some(node);
+    let is_partner = operator.members().await?.partner(operator.peer.key.into()) == Some(node);
+    operator.ask_key.take_if(|_| is_partner);
     club::show_first(&operator, "Without that machine", Change::Retire(node)).await;
-    let state = admin::State { node: Bytes::copy_from_slice(node.as_bytes()) };
-    Ok((node, operator.admin(admin::Kind::Lost(state)).await?.text))
+    Ok((node, operator.admin(Decision::Lost(node).call()).await?.text))
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub struct Config {
     pub port_mapping: bool,
     /// Whether to discover members on the local network.
     pub beacon: bool,
-    /// Whether to use BitTorrent's DHT. `None` follows the founder.
+    /// Whether to use BitTorrent's DHT. `None` only looks there, unless the node published under 0.5.
     pub dht: Option<bool>,
     /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
@@ -144,7 +144,7 @@ pub struct Settings {
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed")]
     pub beacon: Option<Switch>,
-    /// Publish open machines' addresses on BitTorrent's DHT: "on" or "off". Default: as the founder's node, or off
+    /// Publish this machine's address on BitTorrent's DHT: "on" or "off". Default: off, but look there
     #[arg(long, env = variable("POTLUCK_DHT"), value_name = "SWITCH")]
     #[arg(num_args = 0..=1, default_missing_value = "on")]
     #[serde(deserialize_with = "values::parsed")]

@@ -126,6 +126,8 @@ pub struct Core {
     pub(crate) activity: Activity,
     /// How much of the time it runs.
     pub(crate) attendance: Attendance,
+    /// It may publish its address although its owner was never asked.
+    pub(crate) dht_follows_founder: bool,
     /// The stripes that it spreads for devices.
     pub(crate) helping: Helping,
     /// All metrics.
@@ -184,12 +186,25 @@ pub(crate) struct Opened {
     pub clock: WallClock,
     pub http: Option<SocketAddr>,
     pub seeds: StdRng,
+    pub dht_follows_founder: bool,
 }
 
 impl Core {
     /// Reads the rest of the node's state from its data folder.
     pub(crate) fn open(config: Config, opened: Opened) -> std::io::Result<Self> {
-        let Opened { identity, membership, swim, endpoint, executor, store, heads, clock, http, mut seeds } = opened;
+        let Opened {
+            identity,
+            membership,
+            swim,
+            endpoint,
+            executor,
+            store,
+            heads,
+            clock,
+            http,
+            mut seeds,
+            dht_follows_founder,
+        } = opened;
         let folder = config.data.clone();
         heads.load_history(&folder);
         // Use the trash's times only if the running time is lost: older records may hold a time in the future.
@@ -199,6 +214,7 @@ impl Core {
             record: OwnRecord::open(&folder, &membership.view())?,
             activity: Activity::open(&folder),
             attendance: Attendance::open(&folder)?,
+            dht_follows_founder,
             helping: Helping::new(config.helper_budget),
             // A simulation gives each run of a node the same seed.
             inventory: Inventory::open(&folder, seeds.next_u64() ^ clock()),

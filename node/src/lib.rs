@@ -4,6 +4,8 @@
 
 pub mod cli;
 pub mod config;
+#[doc(hidden)]
+pub mod control;
 pub mod core;
 mod counting;
 pub mod identity;
@@ -20,7 +22,6 @@ pub mod policy;
 mod released;
 pub mod repair;
 pub mod service;
-mod shift;
 pub mod simulate;
 pub mod store;
 pub mod upkeep;

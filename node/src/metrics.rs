@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use potluck_proto::short::Reason;
@@ -158,6 +159,7 @@ pub struct Metrics {
     /// Bytes of requests and replies.
     pub transport_bytes: Family<Direction, IntCounter>,
     requests: IntCounterVec,
+    failed_requests: AtomicU64,
     request_seconds: Family<Call, Histogram>,
     loop_runs: IntCounterVec,
     loop_age_seconds: GaugeVec,
@@ -278,6 +280,7 @@ impl Metrics {
                 "How far the node's clock is ahead of other members' clocks; 0 while fewer than two have reported theirs",
             )?,
             clock_seconds: r.float("clock_seconds", "The node's clock, in seconds since 1970")?,
+            failed_requests: AtomicU64::new(0),
             last: Mutex::default(),
             descriptions: Vec::new(),
             registry: Registry::new(),
@@ -292,6 +295,14 @@ impl Metrics {
     pub fn request_done(&self, call: Call, refused: Option<Code>, took: Duration) {
         self.requests.with_label_values(&[call.text(), &code_text(refused)]).inc();
         self.request_seconds.with(call).observe(took.as_secs_f64());
+        if matches!(refused, Some(Code::Corrupt | Code::Full | Code::Overloaded | Code::Internal)) {
+            self.failed_requests.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The calls that failed for a reason on this node. A caller's mistake, or a shard that is elsewhere, is none.
+    pub(crate) fn failed_requests(&self) -> u64 {
+        self.failed_requests.load(Ordering::Relaxed)
     }
 
     /// Records that a loop started at `uptime`. Its age grows from then until it finishes a round.

@@ -28,9 +28,9 @@ use crate::membership::{Membership, View, dismissals, exchange, handle, import, 
 use crate::monitoring::page::NodePage;
 use crate::monitoring::{activity, http};
 use crate::network::{beacon, dht, mapping, reach, rival};
+use crate::policy::shift;
 use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
-use crate::shift;
 use crate::store::StoreError;
 use crate::upkeep::{self, checkpoint, endings, history, losses, shares, silence, sweeping, trash, vetting, voting};
 use crate::vaults::heads::Heads;
@@ -104,6 +104,22 @@ fn warn_of_other_zone(config: &Config, identity: &Identity) {
     }
 }
 
+/// Saves where the node listens, and renews its record.
+fn note_start(core: &Core, folder: &std::path::Path) -> Result<(), StartError> {
+    // Both writes may fail: a node with an unwritable disk can still serve reads.
+    let address = core.endpoint.local_address();
+    if let Err(error) = durable::replace(&folder.join(LISTENING), address.to_string().as_bytes()) {
+        tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
+    }
+    if let Err(error) = core.renew_record(Renewal::Start) {
+        if core.membership.view().table.record(&core.identity.node()).is_none() {
+            return Err(error.into());
+        }
+        tracing::error!(%error, "this node's record cannot be renewed: peers keep the old one");
+    }
+    Ok(())
+}
+
 /// A running node.
 pub struct Node {
     core: Arc<Core>,
@@ -148,20 +164,22 @@ impl Node {
         let endpoint = (parts.bind)(&identity.key, Arc::new(gate), parts.limits.clone())?;
         let (handle, queue) = handle::queue();
         let Parts { executor, clock, .. } = parts;
-        let opened =
-            Opened { identity, membership, swim: handle, endpoint, executor, store, heads, clock, http, seeds };
+        let dht_follows_founder = dht::follows_founder(&folder, config.dht, &membership.view());
+        let opened = Opened {
+            identity,
+            membership,
+            swim: handle,
+            endpoint,
+            executor,
+            store,
+            heads,
+            clock,
+            http,
+            seeds,
+            dht_follows_founder,
+        };
         let core = Arc::new(Core::open(config, opened)?);
-        // The next two writes may fail: a node with an unwritable disk can still serve reads.
-        let address = core.endpoint.local_address();
-        if let Err(error) = durable::replace(&folder.join(LISTENING), address.to_string().as_bytes()) {
-            tracing::error!(%error, %address, "the address cannot be saved: programs on this machine may not find this node");
-        }
-        if let Err(error) = core.renew_record(Renewal::Start) {
-            if core.membership.view().table.record(&core.identity.node()).is_none() {
-                return Err(error.into());
-            }
-            tracing::error!(%error, "this node's record cannot be renewed: peers keep the old one");
-        }
+        note_start(&core, &folder)?;
         let refutations = core.metrics.refutations.clone();
         let swim = Swim::new(queue, core.membership.clone(), core.endpoint.clone(), refutations, gossip_seed);
         reach::guide(&core);

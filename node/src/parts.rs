@@ -78,7 +78,7 @@ fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
             "this node has run before, and there is no store in {}. Is its disk mounted? Mount it, and start the node again. If that disk is \
              lost for good, 'potluck node fsck --new-store {}' creates a new, empty store, and the other nodes rebuild what was in it",
             store.display(),
-            data.display()
+            potluck_proto::human::shell_word(data)
         ),
     ))
 }

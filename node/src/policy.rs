@@ -20,6 +20,7 @@ pub mod refusals;
 pub mod rota;
 pub mod scores;
 pub(crate) mod sharing;
+pub(crate) mod shift;
 pub mod situation;
 pub(crate) mod speed;
 

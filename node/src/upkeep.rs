@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use crate::core::Core;
 use crate::metrics::label::{Direction, FoundBy, HeadState, Loop, PeerTrust, StoreBytes, StripeState};
-use crate::shift;
+use crate::policy::shift;
 use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};

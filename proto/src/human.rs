@@ -85,5 +85,43 @@ pub fn many(count: u64, one: &str, more: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { more })
 }
 
+/// Escapes the characters that could move the cursor, or turn the text around them.
+#[doc(hidden)]
+#[must_use]
+pub fn harmless(text: &str) -> String {
+    let sets_direction =
+        |sign| matches!(sign, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let mut shown = String::with_capacity(text.len());
+    for sign in text.chars() {
+        if sign.is_control() || sets_direction(sign) {
+            shown.extend(sign.escape_default());
+        } else {
+            shown.push(sign);
+        }
+    }
+    shown
+}
+
+/// A name or a path as one word of a command, for any shell. It is somebody's text, so it gives way to `NAME` if a
+/// shell could run it.
+#[doc(hidden)]
+#[must_use]
+pub fn shell_word(word: impl AsRef<std::ffi::OsStr>) -> String {
+    let word = word.as_ref().to_str().unwrap_or_default();
+    // Combining accents are no letters to Rust, and a shell gives no sign beyond ASCII a meaning.
+    let is_foreign = |sign: char| !sign.is_ascii() && !sign.is_whitespace() && !"“”„‘’‚‛".contains(sign);
+    let has_only =
+        |signs: &str| word.chars().all(|it| it.is_ascii_alphanumeric() || is_foreign(it) || signs.contains(it));
+    if word.is_empty() || harmless(word) != word {
+        "NAME".into()
+    } else if has_only("-_+.:/") {
+        word.into()
+    } else if has_only("-_+.:/ \\'’()[]&,@~#=") && !word.ends_with('\\') {
+        format!("\"{word}\"")
+    } else {
+        "NAME".into()
+    }
+}
+
 #[cfg(test)]
 mod tests;

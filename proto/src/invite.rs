@@ -120,6 +120,11 @@ impl FromStr for Invitation {
     }
 }
 
+/// The message with which a node refuses a cancelled invite. It is a part of the protocol, as a used invite has the
+/// same code.
+#[doc(hidden)]
+pub const CANCELLED: &str = "this invite was cancelled: ask for a new one";
+
 /// Why a text is not a token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {

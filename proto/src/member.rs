@@ -78,7 +78,7 @@ pub struct MemberRecord {
     pub full: bool,
     /// Roughly how many sixteenths of its capacity are in use, 0 to 15. Others rely on this while it is away.
     pub fill: u8,
-    /// Its software version, for display.
+    /// Its software version, as "potluck 0.5.0".
     pub software: String,
 }
 
@@ -106,6 +106,14 @@ impl MemberRecord {
             .u8(flags)
             .bytes(&self.software.as_bytes()[..self.software.len().min(SOFTWARE_LIMIT)]);
         SignedRecord { bytes: seal(encoder, Context::MemberRecord, node), record: self }
+    }
+
+    /// Whether it runs a release before 0.`minor`. Software with an unknown name counts as new.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_older_than(&self, minor: u32) -> bool {
+        let runs = self.software.strip_prefix("potluck 0.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        runs.is_some_and(|runs: u32| runs < minor)
     }
 
     /// Bytes that count for the ring: what it offers, within the limit of its certificate.

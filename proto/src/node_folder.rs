@@ -12,5 +12,6 @@ pub const SETTINGS: &str = "node.toml";
 pub const NAMES: &[&str] = &[
     "store", "table", "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",
     "endings", "activity", "scrub", "rolls", "attendance", "shares", "history", "pause", "watches.json", "watches.seen",
-    "holders", "backups", "arrivals", "promises", SETTINGS, "node.key", "member.cert", "lock", "cluster.locked",
+    "holders", "backups", "arrivals", "promises", "dht", SETTINGS, "node.key", "member.cert", "lock",
+    "cluster.locked",
 ];

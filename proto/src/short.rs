@@ -40,8 +40,14 @@ impl Short {
     /// A message with the number of stripes, their problem and the remedy.
     #[must_use]
     pub fn told(&self) -> String {
-        let (stripes, one) = (self.stripes, self.stripes == 1);
-        let say = |it: &str, they: &str| format!("{stripes} {}", if one { it } else { they });
+        format!("{} {}", self.stripes, self.predicate())
+    }
+
+    /// What that message says of the stripes, such as "are being repaired".
+    #[doc(hidden)]
+    #[must_use]
+    pub fn predicate(&self) -> String {
+        let say = |it: &str, they: &str| String::from(if self.stripes == 1 { it } else { they });
         match self.reason() {
             Reason::Repairing => say("is being repaired", "are being repaired"),
             Reason::Away => {

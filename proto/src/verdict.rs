@@ -11,6 +11,7 @@ mod older;
 mod quorums;
 mod spare;
 mod stripes;
+mod wording;
 mod words;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,9 @@ pub use self::members::{Member, State, VaultUse};
 #[doc(hidden)]
 pub use self::quorums::MissingQuorum;
 pub use self::stripes::{SPARES, Stripes};
+#[doc(hidden)]
+pub use self::wording::{Advice, Cure, Wording};
+use self::words::Reader;
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
 use crate::ring::Ring;
@@ -133,12 +137,56 @@ impl ClusterJudgement {
         replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
         narrowest: Option<usize>,
     ) -> Self {
+        Self::with_wording(table, ring, replies, narrowest).0
+    }
+
+    /// The same, and the overview's verdict in its parts.
+    #[must_use]
+    pub fn with_wording<'a>(
+        table: &MemberTable,
+        ring: &Ring,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+    ) -> (Self, Wording) {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(Some(ring));
         let by_vault = findings.iter().map(|(vault, found)| (*vault, words::verdict(&cluster, found))).collect();
         let found = Findings::worst(findings.into_values());
         let vaults_without_quorum = found.without_quorum.len();
-        Self { overview: Overview::with(cluster, found), by_vault, vaults_without_quorum }
+        let wording = words::wording(&cluster, &found, Reader::OPERATOR);
+        (Self { overview: Overview::with(cluster, found), by_vault, vaults_without_quorum }, wording)
+    }
+}
+
+/// The verdict that a member gets: on the own vault, or on the whole cluster if the vault has none.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct MemberVerdict {
+    /// It may name commands and ids.
+    pub at_terminal: Wording,
+    /// It names neither.
+    pub on_page: Wording,
+}
+
+impl MemberVerdict {
+    /// Takes the arguments of [`Overview::for_owner`].
+    #[must_use]
+    pub fn of<'a>(
+        table: &MemberTable,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        narrowest: Option<usize>,
+        vault: VaultId,
+    ) -> Self {
+        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
+        let mut findings = cluster.by_vault(None);
+        let own = findings.remove(&vault);
+        let owns = own.is_some();
+        let found = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
+        Self {
+            at_terminal: words::wording(&cluster, &found, Reader { owns, is_on_page: false }),
+            on_page: words::wording(&cluster, &found, Reader { owns, is_on_page: true }),
+        }
     }
 }
 
@@ -195,7 +243,7 @@ impl Overview {
     ) -> Option<Verdict> {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
         let own = cluster.by_vault(None).into_iter().find(|(other, _)| *other == vault);
-        own.map(|(_, found)| words::verdict_for(&cluster, &found, true))
+        own.map(|(_, found)| words::wording(&cluster, &found, Reader { owns: true, is_on_page: false }).into())
     }
 }
 

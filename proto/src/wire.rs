@@ -16,8 +16,8 @@ pub use messages::{
     Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
     PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed, ReplicaList, Reply,
     Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus,
-    Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, WriteHead, admin, books, reach,
-    reply, request, short,
+    Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work, WriteHead, admin, books,
+    reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

@@ -47,9 +47,9 @@ export async function press(target, key = "Enter") {
   await target.page().keyboard.press(key);
 }
 
-// Outside the folded details there is no command, flag, hex id or error of the system.
-export async function isPlain(page) {
-  assert.doesNotMatch(await page.innerText("body"), /\bpotluck [a-z]|\s--[a-z]|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|os error|[Dd]-?[Bb]us/);
+// Outside the folded details there is no command, flag, hex id or error of the system, but for the test's own names.
+export async function isPlain(page, names = []) {
+  assert.doesNotMatch(names.reduce((text, name) => text.replaceAll(name, ""), await page.innerText("body")), /\bpotluck [a-z]|\s--[a-z]|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|os error|[Dd]-?[Bb]us/);
 }
 
 // Each view is "light" or "dark", and may end in "-phone".

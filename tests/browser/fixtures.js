@@ -8,12 +8,14 @@ const NAMES = ["attic", "barn", "cellar", "desk", "garage", "kitchen", "loft"];
 const ZONES = ["harbour", "hill", "old town", "school", "valley", "workshop"];
 const VERDICTS = {
   yes: {
-    text: 'Yes, and repair puts back what was on the disk of "barn-1": 40 minutes left.',
+    lead: "Yes,",
+    reason: 'and repair puts back what was on the disk of "barn-1": 40 minutes left.',
     advice: null,
     may_fail: 2,
   },
   careful: {
-    text: "Careful: one more machine may fail, after that 3 GB of two vaults cannot be read.",
+    lead: "Careful:",
+    reason: "one more machine may fail, after that 3 GB of two vaults cannot be read.",
     advice: "Repair needs room: ask for more space.",
     may_fail: 1,
   },
@@ -34,15 +36,17 @@ export function answers(machines, answer) {
     };
   });
   const isSafe = answer === "yes";
-  const [reason, text] = isSafe ? ["repairing", "192 are being repaired"] : ["full", "192 find no nodes with room"];
+  const [reason, predicate] = isSafe ? ["repairing", "are being repaired"] : ["full", "find no nodes with room"];
+  const { lead, reason: why, ...verdict } = VERDICTS[answer];
   const cluster = {
-    cluster: id("cluster"), node: id(0), age_ms: 900, verdict: { answer, ...VERDICTS[answer] }, majority: true, members,
+    cluster: id("cluster"), node: id(0), age_ms: 900, majority: true, members,
+    verdict: { answer, text: `${lead} ${why}`, ...verdict }, headline: { lead, reason: why },
     room: { scheme: "3+5", bytes: machines * 90 * GIB, limit: isSafe ? null : "the 200 MB of attic limit the room" },
     capacity_bytes: machines * 500 * GIB, used_bytes: members.reduce((sum, member) => sum + member.used_bytes, 0),
     stripes_by_spare: [0, isSafe ? 0 : 192, 4100, 61_000], at_risk_bytes: isSafe ? 0 : 3 * GIB, unreadable_bytes: 0,
     repair: {
       left_ms: isSafe ? 2_400_000 : 0,
-      reasons: [{ reason, stripes: 192, bytes: 3 * GIB, text }],
+      reasons: [{ reason, stripes: 192, bytes: 3 * GIB, predicate }],
     },
     vaults: list(machines / 3, (at) =>
       ({ vault: id(`vault ${at}`), used_bytes: share(at, 900 * GIB), quota_bytes: at % 2 ? null : 900 * GIB })),
@@ -74,15 +78,17 @@ export function shape(value, path = "") {
   return Object.entries(value).flatMap(([key, inner]) => shape(inner, path + step(key)));
 }
 
-// Serves a real node's files and headers, with `answers` as the API. A string stands for the reason of a 503.
+// Serves a real node's files and headers, with `answers` as the API. A string stands for the reason of a 503: a
+// node's ends with a newline, and a proxy's does not.
 export async function serve(node, answers) {
   const [served, files] = [{ answers }, {}];
   const server = createServer(async ({ url }, response) => {
     if (!url.startsWith("/api/")) {
       const [real, text] = await (files[url] ??= node.get(url).then(async (real) => [real, await real.text()]));
       response.writeHead(real.status, Object.fromEntries(real.headers)).end(text);
-    } else if (typeof served.answers === "string") response.writeHead(503).end(served.answers);
-    else response.end(JSON.stringify(served.answers[url.split("/").at(-1)]));
+    } else if (typeof served.answers === "string") {
+      response.writeHead(503, served.answers.endsWith("\n") ? { "retry-after": "1" } : {}).end(served.answers);
+    } else response.end(JSON.stringify(served.answers[url.split("/").at(-1)]));
   });
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
   return Object.assign(served, { url: `http://127.0.0.1:${server.address().port}/` });

@@ -13,12 +13,14 @@ try {
   await says(page, "panels", /^(?!.*no data)/s);
   await inspect(page, "dashboard", "dark-phone", "light");
   await panel("Space").locator("svg").hover({ position: { x: 5, y: 5 } });
-  await shows("Space", "offered: –");
+  await shows("Space", /GB\d\d:\d\d.*\d\d:\d\doffered/);
   await page.mouse.move(0, 0);
-  const start = await panel("Space").locator("time").first().innerText();
+  // The figures are minutes old, so a week has the same axis.
+  const answered = page.waitForResponse("**/panels/604800");
   await page.locator("#period").selectOption("The last week");
-  await panel("Space").getByText(start.split(",")[1]).waitFor({ state: "detached" });
-  assert.match(await panel("Space").innerText(), /offered: 2[05] GB/);
+  const { start, end } = await (await answered).json();
+  assert(end - start < 900, `the graphs span ${end - start} s`);
+  await shows("Space", /Nowoffered \d+ GB/);
 } finally {
   await browser.close();
 }

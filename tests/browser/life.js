@@ -32,7 +32,7 @@ async function begin(name) {
 async function form(title, { said, typed, chosen } = {}) {
   await screen("setup-title", title);
   if (said) await says(page, "setup-body", said);
-  if (chosen) await press(page.locator("#setup-body input:checked"), "Space");
+  if (chosen) await press(page.locator("#setup-body input[type=radio]").first(), "Space");
   while (chosen && !(await page.locator("#setup-body").getByLabel(chosen).isChecked())) await page.keyboard.press("ArrowDown");
   if (typed) await page.locator("#setup-body .field > *").fill(typed);
   await press(page.locator("#setup-go"));
@@ -60,7 +60,7 @@ async function setAddress(place) {
 
 const tasks = {
   async address([place]) {
-    await screen("answer", "Careful");
+    await screen("answer", /Careful|first backup/);
     await begin("Invite a friend");
     await screen("setup-title", "No friend can reach");
     await press(button("Cancel"));
@@ -73,10 +73,22 @@ const tasks = {
     console.log(await page.inputValue("#invitation"));
     await ends(`Send this text to ${name}`);
   },
+  async cancel([name]) {
+    await begin("Cancel an invitation");
+    await form("Which invitation", { chosen: `For ${name}` });
+    await ends(`The invitation for ${name} is cancelled`);
+  },
+  async shutOut([machine, key]) {
+    await screen("home-view", `${machine} is reported stolen`);
+    await press(button("Shut it out"));
+    await form(`Shut ${machine} out`, { said: "can never come back", typed: key });
+    await ends(`${machine} is shut out`);
+    await button("Shut it out").waitFor({ state: "detached" });
+  },
   async confirm([key]) {
     await begin("Confirm the newcomers");
     await form("Confirm the newcomers", { said: "eve", typed: key });
-    await ends("relies on them");
+    await ends("They are confirmed");
     await button("Confirm the newcomers").waitFor({ state: "detached" });
   },
   async space(amounts) {
@@ -131,9 +143,13 @@ const tasks = {
     for (const name of ["ann-pc ›", "home ›", "ann ›"]) await press(button(name));
     await screen("map", `${folder}6.29 MB`);
     await press(button(`Remove ${folder}`));
-    await form("Remove from all backups", { said: /goes out of \d+ backups.*frees about 6/s, typed: sheet });
-    await ends("It is removed", "Its room is free");
-    await screen("ages", /Present files4\.\d+ MB.*Deleted data0 B/s);
+    await form("Remove from all backups", { said: /goes out of \d+ backups.*frees about 6/s });
+    await ends("It is removed", "Free it now");
+    screens = 1;
+    await press(button("Free it now"));
+    await form("Free all that waits", { typed: sheet });
+    await ends("The room is");
+    await screen("ages", /Present files4\.\d+ MB.*Waiting to be freed0 B/s);
   },
   async eraseSecret([name, sheet]) {
     await tab("Find files");
@@ -148,9 +164,9 @@ const tasks = {
     await tab("Storage");
     await screen("ages", "The last of it goes on");
     screens = 1;
-    await press(button("End it now"));
-    await form("End all deleted data", { typed: sheet });
-    await ends("That is done");
+    await press(button("Free it now"));
+    await form("Free all that waits", { typed: sheet });
+    await ends("The room is");
     await says(page, "ages", "None is waiting");
   },
   async give([name, friend]) {
@@ -159,6 +175,8 @@ const tasks = {
     await page.keyboard.press("Enter");
     await press(page.getByLabel(`Choose ${name}`), "Space");
     await press(button("Give to a friend"));
+    await says(page, "setup-title", "Give to a friend");
+    assert.equal(await page.locator("#setup-body input:checked").count(), 0, "a gift preselects nobody");
     await form("Give to a friend", { said: "cannot be taken back", chosen: friend });
     console.log(await page.inputValue("#invitation"));
     await ends("Send this to your friend", `${friend} can receive`);
@@ -177,7 +195,7 @@ const tasks = {
     await form("has left the club");
   },
   async remove([name, key]) {
-    await begin(`Remove ${name}`);
+    await begin(`Remove member ${name}`);
     await form(`Go on without ${name}`, { said: "will have room", chosen: "End them", typed: key });
     await ends(`goes on without ${name}`);
   },

@@ -7,7 +7,7 @@ import fs from "node:fs";
 import { createServer, get } from "node:http";
 import { dirname, join } from "node:path";
 import { after, test } from "node:test";
-import { FOREIGN, browser, inspect, open, press, says } from "./browser.js";
+import { FOREIGN, browser, inspect, isPlain, open, press, says } from "./browser.js";
 import * as media from "./media.js";
 import { eventually, folder, potluck, run, setUp, start } from "./nodes.js";
 
@@ -106,6 +106,10 @@ test("folders are ticked, and the settings are saved", async () => {
   assert.deepEqual(heard, ["/hook"]);
   const mail = ["Mail server", "User there", "Password there"].map((name) => page.getByLabel(name).inputValue());
   assert.deepEqual(await Promise.all(mail), ["127.0.0.1", "me@home", ""]);
+  await press(page.getByLabel("On this desktop"), "Space");
+  await press(button(/^Save$/));
+  await says(page, "settings-said", "shows no notices");
+  await press(page.getByLabel("On this desktop"), "Space");
   await press(button(/^Save$/));
   await says(page, "settings-said", /^Saved\.$/);
   assert.match(read("keys/default/agent.toml").toString(), /smtp:\/\/me%40home:hidden%20%2541%2A@127.0.0.1/);
@@ -117,17 +121,17 @@ test("folders are ticked, and the settings are saved", async () => {
 test("a device is added and revoked with the words", async () => {
   const numbered = [...read("sheet").toString().matchAll(/(\d+)\. ([a-z]+)/g)].sort((left, right) => left[1] - right[1]);
   const typeWords = () => page.getByLabel("The 24 words of your recovery").fill(numbered.map((found) => found[2]).join(" "));
-  await page.getByLabel("Name of a new device").fill("nas");
-  await press(button("Add a device"));
+  await page.getByLabel("Name of a new computer").fill("nas");
+  await press(button("Add a computer"));
   await says(page, "devices-said", "needs the 24 words");
   await typeWords();
-  await press(button("Add a device"));
+  await press(button("Add a computer"));
   await says(page, "devices-said", "another computer of mine");
   await typeWords();
-  await press(button("Revoke nas"));
+  await press(button("Shut out nas"));
   await inspect(page, "my-question", "light-phone");
   await press(page.locator("#agree"));
-  await says(page, "devices-said", "nas is revoked");
+  await says(page, "devices-said", "nas is shut out");
   assert.match(potluck("device", "list"), /nas.*revoked/);
 });
 
@@ -136,6 +140,7 @@ test("a backup shows its progress, and a pause holds", async () => {
   await press(tab("Overview"));
   await press(button("Back up now"));
   await says(page, "working", / of .*left/);
+  await says(page, "room", /left/);
   await inspect(page, "my-working", "light");
   await says(page, "runs", "Backed up.");
   await says(page, "last", "Just now");
@@ -161,7 +166,7 @@ test("an earlier day's photo is put back in six clicks", async () => {
   await page.locator("#grid img").first().click();
   await page.locator("#preview img").evaluate((it) => it.decode());
   await inspect(page, "my-viewer", ...ALL);
-  await button("Put back, keep both").click();
+  await button("Put back").click();
   await says(page, "put-text", "1 file put back");
   assert.deepEqual(read("Photos/IMG_4100.JPG"), tuesdays);
   await inspect(page, "my-put-back", "light");
@@ -171,9 +176,17 @@ test("an earlier day's photo is put back in six clicks", async () => {
 });
 
 test("deleted files, a long folder, odd names and parts of names are found", async () => {
+  // The search looks below the open folder, which is Photos.
+  const photos = ["IMG_4105.jpg", "IMG_4100.JPG"];
+  for (const name of photos) fs.renameSync(at(`Photos/${name}`), at(name));
   await press(page.getByLabel("Only deleted files"), "Space");
-  await says(page, "find-said", "1 found");
-  assert.deepEqual(await names(), ["IMG_4100.JPG"]);
+  await says(page, "find-said", "2 found");
+  assert.deepEqual(await names(), photos, "what has gone since the last backup comes first");
+  await press(page.getByLabel("Only deleted files"), "Space");
+  // A file that is back is not deleted, even if the last backup lacks it.
+  for (const name of photos) fs.renameSync(at(name), at(`Photos/${name}`));
+  await press(page.getByLabel("Only deleted files"), "Space");
+  await says(page, "find-said", "Nothing found");
   await press(page.getByLabel("Only deleted files"), "Space");
   await search("GRÜß");
   assert.deepEqual(await names(), [ODD[4]]);
@@ -221,12 +234,12 @@ test("an older version goes beside the file, into a folder, or in its place", as
     await says(page, "put-text", "1 file put back");
     await press(button("Done"));
   };
-  await older("keep both");
+  await older("Put back", "Keep both");
   const copy = fs.readdirSync(at("Papers")).find((name) => /^notes \([\d-]+\)\.txt$/.test(name));
   assert.equal(`${read("Papers/notes.txt")}, ${read(`Papers/${copy}`)}`, "the second, first");
   await older("Into a folder", "Put it here");
   assert.equal(`${read("notes.txt")}`, "first");
-  await older("replace…", /^Replace$/);
+  await older("Put back", /^Replace$/);
   assert.equal(`${read("Papers/notes.txt")}`, "first");
 });
 
@@ -238,8 +251,13 @@ test("one file or several are downloaded, and what is left out is named", async 
   run("python3", "-m", "zipfile", "-e", await download(), "unpacked");
   assert.deepEqual([read("unpacked/large"), fs.readdirSync(at("unpacked/Many")).length], [read("Papers/large"), 130]);
   await press(button("Into a folder"));
-  await press(button("keys"));
+  // Potluck's own folder is not offered. A request that names it all the same puts nothing there.
+  await says(page, "chooser-list", /^(?!.*keys).*Papers/s);
+  await page.route("**/call", (route) =>
+    route.continue(route.request().postDataJSON().call === "folders" ? { postData: { call: "folders", path: at("keys") } } : {}));
+  await press(page.locator("#chooser-list").getByRole("button", { name: "Papers" }));
   await says(page, "chooser-path", "keys");
+  await page.unroute("**/call");
   await inspect(page, "my-chooser", "dark-phone");
   await press(button("Put it here"));
   await says(page, "put-text", /3 left out.*Potluck's own folder/);
@@ -257,7 +275,7 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await press(button("Back up now"));
   await says(page, "gaps", /Films.*is a link.*Scans/s);
   await says(page, "answer", /^Careful/);
-  await says(page, "advice", /See the files.*accept it/s);
+  await says(page, "advice", /do without them.*See the files/s);
   await inspect(page, "my-gaps", "light", "dark-phone");
   await press(page.locator("#gaps li", { hasText: "Films" }).getByRole("button", { name: "Accept" }));
   await press(page.locator("#agree"));
@@ -272,20 +290,22 @@ test("a gap is mended or accepted with a click, and the club is shown", async ()
   await page.goto(papers);
 });
 
-test("every kind of problem is shown as text, with a button", async () => {
+test("every kind of problem is shown as text, with a button, and like ones share a row", async () => {
   const manual = fs.readFileSync(new URL("../../client/manual/reference/problems.md", import.meta.url), "utf8");
   const kinds = [...new Set(manual.match(/(?<=^\| `)[a-z-]+/gm))];
-  const remedy = (action) => ({ action, label: "Mend it", line: "potluck check", command: ["check"] });
-  const problems = kinds.map((kind, at) => ({ text: kind, summary: [`<b>${kind}.`, ""], subject: "", advice: "", remedy: remedy(at % 2 ? "back-up" : "check") }));
-  const shown = await page.evaluate(async (status) => {
+  const remedy = (action) => ({ action, label: "Mend it", line: "potluck check" });
+  const problem = (kind, what, at) => ({ kind, text: kind, summary: [what, ""], subject: "", advice: "", remedy: remedy(at % 2 ? "back-up" : "check") });
+  const problems = [...kinds.map((kind, at) => problem(kind, `<b>${kind}.`, at)), problem("quorum", "Another.", 0)];
+  const shown = await page.evaluate(async (problems) => {
     const { showProblems } = await import("/problems.js");
-    showProblems(status, [], {});
-    const lines = [...document.querySelectorAll("#problems li:has(button) b")].map((line) => line.textContent);
-    showProblems({ ...status, problems: [] }, []);
+    showProblems(problems, [], {});
+    const rows = [...document.querySelectorAll("#problems li")];
+    const lines = rows.map((row) => [...row.querySelectorAll("p:has(button) b")].map((line) => line.textContent).join(" "));
+    showProblems([], [], {});
     return lines;
-  }, { answer: { text: "Yes." }, safety: { text: "Yes." }, problems });
+  }, problems);
   assert(kinds.includes("quorum"));
-  assert.deepEqual(shown, kinds.map((kind) => `<b>${kind}.`));
+  assert.deepEqual(shown, kinds.map((kind) => (kind === "quorum" ? "<b>quorum. Another." : `<b>${kind}.`)));
 });
 
 test("a file that only the delay keeps is found and put back", async () => {
@@ -299,7 +319,7 @@ test("a file that only the delay keeps is found and put back", async () => {
   await says(page, "grid", /thesis.*kept only for some more days/s);
   await press(button("thesis.txt"));
   await says(page, "preview", "five years");
-  await press(page.locator("dialog").getByRole("button", { name: "keep both" }));
+  await press(page.locator("dialog").getByRole("button", { name: "Put back" }));
   await says(page, "put-text", "1 file put back");
   assert.equal(`${read("Studies/thesis.txt")}`, "five years");
   await press(button("Done"));
@@ -311,6 +331,10 @@ test("a copy is set up on the page, and the agent fills it", async () => {
   const papers = page.url();
   await press(tab("Overview"));
   await page.locator("#copy-disk").selectOption("Another place");
+  await page.getByLabel("A new folder there").fill(at("Papers/notes.txt/My Passport 20240714"));
+  await press(button("Keep a copy there"));
+  await says(page, "copies-said", /not worked\. .*My Passport 20240714/);
+  await isPlain(page, ["20240714"]);
   await page.getByLabel("A new folder there").fill(at("second/Potluck"));
   await press(button("Keep a copy there"));
   await says(page, "copies-said", "same drive");
@@ -371,7 +395,7 @@ test("with machines down, putting back can be cancelled and the verdict says so"
   await page.reload();
   await press(label("Choose late"), "Space");
   nodes.forEach(({ child }) => child.kill("SIGSTOP"));
-  await press(button("keep both"));
+  await press(button("Put back"));
   await press(button("Cancel"));
   await says(page, "put-text", "Cancelled");
   await eventually(() => assert.deepEqual(fs.readdirSync(at("Papers")).filter((name) => /^late|^\./.test(name)), []));

@@ -154,7 +154,7 @@ test("300 nodes; the page is small", async (context) => {
 test("hostile text stays text, and an old Yes does not stay", async () => {
   const text = `${HOSTILE}\u202e${"W".repeat(32)}`;
   const lie = (key, value) =>
-    (/^(label|zone|text|advice|reached)$/.test(key) ? text : /_ms|_bytes/.test(key) ? 2 ** 64 : value);
+    (/^(label|zone|text|reason|predicate|advice|reached)$/.test(key) ? text : /_ms|_bytes/.test(key) ? 2 ** 64 : value);
   const served = await serve(attic, JSON.parse(JSON.stringify(answers(3, "yes"), lie)));
   const page = await open(served.url);
   for (const id of ["answer", "advice", "repair", "machines", "zones", "own", "events"]) await says(page, id, HOSTILE);

@@ -75,12 +75,31 @@ async function loses(paper) {
 }
 
 const stories = {
+  async refused([letter, cause]) {
+    await way("I have an invitation");
+    await page.getByLabel("Paste the invitation").fill(letter);
+    await go();
+    await says(page, "setup-said", cause);
+    await isPlain(page);
+    await button("Try again").click();
+    await page.locator("#setup-wait").waitFor({ state: "hidden" });
+    await says(page, "setup-said", cause);
+    await button("Back").click();
+    await page.locator("#setup-go").waitFor();
+    assert.equal(await page.getByLabel("Paste the invitation").inputValue(), letter);
+  },
   async invited([letter]) {
     await way("I have an invitation");
     await page.getByLabel("Paste the invitation").fill(letter);
     await go();
     await screen("Which folders", "folders");
     await page.getByLabel("Downloads", { exact: true }).uncheck();
+    await go();
+    await says(page, "setup-title", "How much space");
+    // Back goes one step, to the screen as it was left.
+    await button("Back").click();
+    await says(page, "setup-title", "Which folders");
+    assert(!(await page.getByLabel("Downloads", { exact: true }).isChecked()));
     await go();
     await screen("How much space", "space");
     await says(page, "setup-body", /first backup takes.*Give nothing.*You can keep about/s);
@@ -112,7 +131,7 @@ const stories = {
     await screen("Which computer does this one replace", "replaced");
     await go();
     await screen("Your files come back", "loss");
-    await page.getByLabel("before the loss of 13 files").check();
+    await page.getByLabel("It still has 13 files").check();
     await go();
     await says(page, "setup-body", "Later changes do not come back");
     await go();
@@ -158,7 +177,7 @@ const stories = {
     const hasDht = Boolean(process.env.POTLUCK_DHT_BOOTSTRAP);
     if (hasDht) {
       await screen("If your address changes", "dht");
-      assert(await page.getByLabel("No, keep them private").isChecked());
+      assert(await page.getByLabel("No, keep it private").isChecked());
       await go();
     }
     await screen("The way in", "door");
@@ -190,6 +209,47 @@ const stories = {
     await go();
     await arrives(5);
     await says(page, "recovery", "Your files are back");
+  },
+  async robbed(paper) {
+    await way("I have lost my computer");
+    await go();
+    await typesWords(paper);
+    await screen("Which computer is lost", "stolen");
+    await page.getByLabel("It was stolen").check();
+    await go();
+    await screen("Your files come back", "theft");
+    await go();
+    await arrives(5);
+    await page.reload();
+    await says(page, "remaining", /cat can no longer open your backups.*asked to shut it out.*If your recovery sheet was stolen too/s);
+    await isPlain(page);
+    await forgets(paper[0].split(" "));
+  },
+  // The member has the club's key at hand. The step that is done leaves the list.
+  async robbedWithKey([all, place, key]) {
+    await stories.robbed([all, place]);
+    await page.locator("#remaining").getByRole("button", { name: "Shut it out" }).click();
+    await page.locator("#setup-body").getByLabel("The 24 words of the club").fill(key);
+    await go();
+    await says(page, "setup-title", "cat is shut out");
+    await go();
+    await says(page, "remaining", /^(?!.*asked to shut it out).*Move to new words/s);
+  },
+  async newWords([all, letter]) {
+    await page.getByRole("link", { name: "Settings" }).click();
+    await button("Move to new words").click();
+    await page.getByLabel("your present recovery sheet").fill(all);
+    await go();
+    // An errand that was interrupted has its vault already.
+    if (letter) {
+      await page.getByLabel("Paste the invitation").fill(letter);
+      await go();
+    }
+    console.log((await copiesPaper("Print this sheet", "new-sheet")).join(" "));
+    await screen("The new words are ready", "new-words");
+    if (letter) return button("Cancel").click();
+    await go();
+    await says(page, "setup-title", "Your backups have new words");
   },
   async reach([expected]) {
     await page.getByRole("link", { name: "Club" }).click();

@@ -6,7 +6,9 @@ laptop() {
     needs mounts dbus-daemon
     /usr/bin/python3 -c 'import jeepney' || skip "needs python3-jeepney"
     mount -t tmpfs none /sys/class
-    mkdir -p /sys/class/power_supply/BAT0
+    mkdir -p /sys/class/power_supply/BAT0 sockets
+    export XDG_RUNTIME_DIR=$here/sockets
+    [ ! -d /tmp/.X11-unix ] || mount -t tmpfs none /tmp/.X11-unix
     dbus-daemon --session --address "$DBUS_SESSION_BUS_ADDRESS" --print-address >address &
     vault
     eventually test -s address
@@ -14,9 +16,9 @@ laptop() {
 }
 battery() { echo "$1" >/sys/class/power_supply/BAT0/status; }
 
-# logs_in SERVICE
+# logs_in SERVICE...
 logs_in() {
-    /usr/bin/python3 "$cases/desktop.py" "$1" >heard &
+    /usr/bin/python3 "$cases/desktop.py" "$@" >heard &
     desktop=$!
     eventually grep ready heard
 }
@@ -64,8 +66,8 @@ case_the_request_follows_the_mains_and_a_new_login() {
     eventually last_heard held
 }
 
-case_without_a_desktop_logind_is_asked_and_nothing_outlives_the_job() {
-    laptop
+# has_logind: its requests go into the file `heard` too.
+has_logind() {
     mkdir bin
     cat >bin/systemd-inhibit <<'PROGRAM'
 #!/bin/bash
@@ -74,8 +76,37 @@ echo "held $1" >>~/heard
 echo released >>~/heard
 PROGRAM
     chmod +x bin/systemd-inhibit
-    PATH=$here/bin:$PATH works
+    PATH=$here/bin:$PATH
+}
+
+case_without_a_desktop_logind_is_asked_and_nothing_outlives_the_job() {
+    laptop
+    has_logind
+    works
     eventually last_heard '^held --what=idle$'
     kill -9 $job
     eventually last_heard released
+}
+
+case_a_login_to_sway_ends_the_request_so_that_the_screen_locks() {
+    laptop
+    has_logind
+    works
+    eventually last_heard '^held --what=idle$'
+    keeper=$(pgrep --parent $job systemd-inhibit)
+    touch sockets/wayland-1
+    eventually test ! -e "/proc/$keeper"
+    rm sockets/wayland-1
+    eventually last_heard '^held --what=idle$'
+    eventually pgrep --parent $job systemd-inhibit
+}
+
+case_xfce_is_not_asked_as_it_would_keep_the_screen_on() {
+    laptop
+    has_logind
+    logs_in org.xfce.PowerManager org.freedesktop.PowerManagement
+    touch sockets/wayland-1
+    RUST_LOG=warn works 2>log
+    eventually grep 'would also keep its screen unlocked' log
+    last_heard ready
 }

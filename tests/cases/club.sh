@@ -20,7 +20,7 @@ case_a_founder_can_wait_for_the_first_friend() {
     sheet=('type word ([0-9]+) ' WORD)
     ends 0 typing ann 'until then' 3 'on that disk' "$here/home/ann" 'until then' 2 'How much space' 1GB \
         "${sheet[@]}" "${sheet[@]}" -- potluck found --name ann --folder Docs --advertise "$(outside ann)"
-    says 'once two friends give as much'
+    says 'two friends who give as much'
     says 'begin when the first friend'
     tells ann 'first friend'
     ends 1 eval "at ann potluck snapshots | grep ann-pc"
@@ -75,6 +75,7 @@ case_the_words_retire_one_of_five_machines_and_its_successor_waits_for_the_invit
     says 'club is told that "cat" is lost'
     says 'no space yet.*no machine that can invite is on'
     eventually eval "at bob potluck node status | grep -F ' 3 up of 4'"
+    ends 1 tells bob 'gives no space any more'
     switches_on ann
     eventually at kate potluck join --yes --no-backup --space 1GB --words "$here/cat.txt"
     eventually eval "at ann potluck node status | grep -F ' 5 up of 5'"
@@ -97,6 +98,20 @@ case_a_stolen_machine_that_runs_is_shown_to_the_founder_with_one_step() {
     eventually eval "at ann potluck node status | grep -F ' 3 up of 3'"
     ends 1 tells ann 'reported stolen'
     eventually eval "at kate potluck snapshots | grep kate-pc"
+}
+
+case_a_stolen_machine_that_is_off_is_shown_to_the_founder_too() {
+    club
+    house cat
+    has cat letter 'Dear all'
+    joins cat
+    id=$(at cat potluck node status | awk '$1 == "node" { print substr($2, 1, 8) }')
+    loses cat
+    house kate
+    ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --stolen
+    eventually tells ann "machine \"cat\" is reported stolen.*potluck node evict $id"
+    at ann potluck node evict "$id" <home/ann/sheet.txt.cluster
+    ends 1 tells ann 'reported stolen'
 }
 
 case_the_survivor_of_two_goes_on_without_the_clubs_key() {

@@ -1,4 +1,4 @@
-"""A desktop that takes inhibitors: desktop.py SERVICE. It prints each request, and each end of one."""
+"""A desktop that takes inhibitors: desktop.py SERVICE... It prints each request, and each end of one."""
 
 import sys
 
@@ -7,7 +7,8 @@ from jeepney.io.blocking import open_dbus_connection
 
 bus = open_dbus_connection(auth_timeout=60)
 bus.send_and_get_reply(message_bus.AddMatch(MatchRule(member="NameOwnerChanged")))
-bus.send(message_bus.RequestName(sys.argv[1]))
+for service in sys.argv[1:]:
+    bus.send(message_bus.RequestName(service))
 callers = set()
 while True:
     message = bus.receive()
@@ -20,5 +21,5 @@ while True:
         bus.send(new_method_return(message, "u", (len(callers),)))
     elif member == "NameOwnerChanged" and message.body[0] in callers:
         print("released", flush=True)
-    elif member == "NameAcquired" and message.body[0] == sys.argv[1]:
+    elif member == "NameAcquired" and message.body[0] == sys.argv[-1]:
         print("ready", flush=True)

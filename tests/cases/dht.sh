@@ -27,15 +27,15 @@ case_the_only_open_machine_moves_and_is_found_by_nodes_devices_and_the_words() {
 
     has bob Docs/letter 'Dear all'
     forwards ann
-    ends 0 typing ann 'Which folders' none 'Strangers see[\s\S]*Publish them' y "${sheet[@]}" "${sheet[@]}" -- \
+    ends 0 typing ann 'Which folders' none 'Strangers see[\s\S]*Publish it' y "${sheet[@]}" "${sheet[@]}" -- \
         potluck found --name ann --space 1GB --advertise "$(outside ann)"
     joins bob
     at laptop potluck vault recover --sheet "$here/bob.txt" --no-passphrase
-    eventually grep -F "$(outside ann):4701" dht1.log
+    eventually grep -F "$(outside ann):4701" dht?.log
 
     renumber ann-router
     # The node needs up to a minute just to notice that nobody comes in any more.
-    WITHIN=120 eventually grep -F "$(outside ann):4701" dht1.log
+    WITHIN=120 eventually grep -F "$(outside ann):4701" dht?.log
     WITHIN=120 eventually grep -r 'found through the DHT' home/bob/keys
     has bob Docs/letter 'Dear all, again'
     eventually backs_up bob
@@ -47,5 +47,38 @@ case_the_only_open_machine_moves_and_is_found_by_nodes_devices_and_the_words() {
 
     on dht3 nft list table ip seen | grep 'packets 0 '
     at cat potluck join --yes --no-backup --dht
-    eventually grep -F "$(outside cat):4701" dht1.log
+    eventually grep -F "$(outside cat):4701" dht?.log
+}
+
+is_on_dht() { grep "^published .*\"$1" <(at "$1" potluck status); }
+
+case_a_friends_address_is_published_only_by_consent_or_from_before_the_upgrade() {
+    local sheet=('type word ([0-9]+) ' WORD) name
+    has_dht
+    for name in ann bob cat; do house "$name"; forwards "$name"; done
+    enters ann found --advertise "$(outside ann)" --no-backup --dht
+    joins bob --advertise "$(outside bob)" --no-backup
+    ends 0 typing cat 'Which folders' none 'Strangers see[\s\S]*Publish it' y "${sheet[@]}" -- \
+        potluck join "$(at ann potluck invite cat)" --name cat --space 1GB --advertise "$(outside cat)"
+    eventually grep -F "$(outside cat):4701" dht?.log
+    is_on_dht cat
+
+    WITHIN=120 eventually eval "grep 'published how this node is reached.*direct' home/bob/keys/.node.log"
+    ends 1 is_on_dht bob
+    ends 1 grep -F "$(outside bob):4701" dht?.log
+
+    # A node of 0.5 lacks this file.
+    switches_off bob
+    rm "$(find home/bob/keys -name dht)"
+    switches_on bob
+    eventually grep -F "$(outside bob):4701" dht?.log
+    eventually eval "grep 'publishes its address .* by the founder' <(at bob potluck status)"
+    at bob potluck node status | grep "^published .*founder's choice"
+    # On the page, Bob keeps his address private.
+    printf '%s\n' '{"do":"dht"}' '{"option":0}' {} | at bob env POTLUCK_FOR_PAGE=2 potluck --json agent errand |
+        grep 'stays private'
+    ends 1 is_on_dht bob
+    at bob potluck join --yes --no-backup --dht
+    eventually is_on_dht bob
+    ends 1 grep 'by the founder' <(at bob potluck status)
 }

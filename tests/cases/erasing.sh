@@ -97,3 +97,20 @@ case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
     potluck run "$nightly"
     potluck dump latest "$here/f/passwords" | cmp - f/passwords
 }
+
+# An erasure makes the agent back up, so the next erasure often meets a backup.
+case_it_waits_for_a_running_backup() {
+    local erasure
+    needs flock
+    has_a_secret
+    install -d -m 700 keys/.agent
+    exec 8>keys/.agent/work-default
+    flock 8
+    potluck forget --erase f/private 8>&- &
+    erasure=$!
+    eventually eval "ls -l /proc/$erasure/fd | grep work-default"
+    potluck dump latest "$here/f/private/diary" | cmp - f/private/diary
+    exec 8>&-
+    wait $erasure
+    ends 3 potluck dump latest "$here/f/private/diary"
+}

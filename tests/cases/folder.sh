@@ -6,7 +6,8 @@ untested() {
     sed -nE '/^\| \w+ \| test \|$/,/^$/ s/^\| .* \| ?(.*) \|$/\1/p' | tr -d '`' | grep -vxFf <(
         echo test
         sed -nE 's/^case_(\w+)\(\).*/\1/p' "$cases"/*.sh "$cases"/long/*.sh
-        grep -rhE -A 1 '#\[((tokio::)?test|ignore = "slow")' "$cases/../../client/"{,engine/}src | sed -nE 's/.*fn (\w+)\(.*/\1/p'
+        grep -rhE -A 1 '#\[((tokio::)?test|ignore = "slow")' "$cases/../../client/"{,engine/}src "$cases/../tests/sim" |
+            sed -nE 's/.*fn (\w+)\(.*/\1/p'
     ) | sed 's/^/no test: /'
 }
 
@@ -303,7 +304,7 @@ case_snapshots_are_folders() {
     potluck backup f -q --host attic
     mounted m --refresh 1s
     same "$(ls -A m)" .snapshots
-    same "$(ls m/.snapshots | xargs)" "attic ids latest"
+    same "$(ls m/.snapshots | xargs)" "attic history ids latest"
     same "$(cat m/.snapshots/{latest,ids/*,attic/2*}"$here/f/a" | xargs)" "1 1 1"
     first=$(ls m/.snapshots/ids)
     old=m/.snapshots/ids/$first$here/f/a
@@ -320,7 +321,7 @@ case_snapshots_are_folders() {
     potluck forget "$first"
     eventually test ! -e "$old"
     mounted n --snapshots
-    same "$(ls -A n | xargs)" "attic ids latest"
+    same "$(ls -A n | xargs)" "attic history ids latest"
 }
 
 # The cache on the disk has all that the mount has fetched.

@@ -157,6 +157,26 @@ case_a_second_run_changes_only_what_it_is_asked_to() {
     [ ! -e ann/keys/default/nightly ]
 }
 
+case_a_profile_with_two_backups_starts_again_and_stays_as_it_is() {
+    founds ann
+    profile=ann/keys/default/nightly.toml
+    mkdir ann/Papers
+    sed -i 's/^\[backup\]/[[backup]]/' $profile
+    printf '[[backup]]\npaths = ["%s"]\n' "$here/ann/Papers" >>$profile
+    cp $profile written
+    kill -9 "$(<ann/keys/.node.pid)"
+    ends 0 as ann potluck join --yes --no-backup --json
+    says '"folders":\["[^"]*/ann/Photos","[^"]*/ann/Papers"\]'
+    counts ann 1
+    ends 2 as ann potluck join --yes --no-backup --space 3GB --folder ann/Papers
+    says 'changed by hand'
+    potluck node status --data "$(data ann)" --json | grep '"capacity_bytes": 2000000000'
+    echo 'correct horse' >ann/Papers/passphrase
+    ends 2 as ann potluck join --yes --no-backup --passphrase-file ann/Papers/passphrase
+    says 'changed by hand'
+    cmp $profile written
+}
+
 night() { as ann potluck run ann/keys/default/nightly.toml; }
 
 # The founder's machine burns, and its sheet and a friend's address bring the photo back.

@@ -40,6 +40,7 @@ systemctl() {
         eventually eval '[ ! "/proc/$node/exe" -ef "$here/released" ] || { ((SECONDS >= limit)) && kill -9 "$node"; }'
         eventually test ! -e "$pid"
         ;;
+    "disable --now prometheus") ;;
     "restart potluck-node") systemctl stop potluck-node && systemctl start potluck-node ;;
     *) return 1 ;;
     esac
@@ -67,6 +68,7 @@ at() (
     export machine=$1 HOME=$here/$1 PATH=$here/$1/usr/local/bin:$PATH
     export POTLUCK_HOME=$HOME/keys POTLUCK_SURVEY_INTERVAL=1s
     export POTLUCK_NAME=m$1 POTLUCK_LISTEN=$loopback:481$1 POTLUCK_HTTP=off POTLUCK_CAPACITY=5GB
+    [[ -z ${PAGES:-} || $1 != [1-9] ]] || POTLUCK_HTTP=$loopback:482$1
     cd "$HOME"
     "${@:2}"
 )
@@ -177,7 +179,7 @@ section() {
 on() {
     local script
     script=$(blocks | grep "^$heading"$'\t'"$2"$'\t' | cut -f 3-) || return
-    script=$(sed -E 's,(^|[ =<>"])/,\1$HOME/,g; s/([ @])([A-Z]{2,})\b/\1$\2/g' <<<"$script")
+    script=$(sed -E 's,(^|[ =<>"])/,\1$HOME/,g; s,\$HOME/dev/,/dev/,g; s/([ @])([A-Z]{2,})\b/\1$\2/g' <<<"$script")
     export ID ZONE TOKEN HOST DEVICE NAME ADDRESS
     ends 0 at "$1" bash -euo pipefail -c "$script" && printf '%s\t%s\n' "$heading" "$2" >>"$here/ran"
 }

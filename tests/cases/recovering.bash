@@ -4,7 +4,11 @@ source "$cases/lab.bash"
 
 # Nodes and agents leave the case's process group.
 end_all() { { awk 1 "$here"/home/*/keys/.node.pid; grep -ohP '"pid":\K\d+' "$here"/home/*/keys/.agent/lock; } 2>/dev/null | xargs -r kill -9 2>/dev/null || true; }
-trap end_all EXIT
+
+# After a failure, the trace ends with the last lines of the agent that wrote last. They say why a backup has not come.
+# shellcheck disable=SC2012 # The names are the case's own.
+tell_of_agent() { ls -t "$here"/home/*/keys/.agent/log 2>/dev/null | head -n 1 | xargs -r tail -n 5 || true; }
+trap '{ [ $? = 0 ] || tell_of_agent; set +x; } 2>/dev/null; end_all' EXIT
 
 # shellcheck disable=SC2016
 AS_USER=(unshare --uts sh -c 'hostname "$USER-pc" && cd && exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@"' sh)

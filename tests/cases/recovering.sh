@@ -121,9 +121,11 @@ case_a_copy_spares_the_download_and_the_club_adds_what_is_newer() {
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --from "$here/disk/c"
     cmp lost-cat/film home/kate/film
     same "$(<home/kate/letter.txt)" newer
+    # The first backup follows at once, and its sample reads the film from the club. The recovery must not do so too.
+    eventually eval "at kate potluck agent log | grep 'Read a sample back'"
     received=$(on kate cat /proc/net/dev | awk '/:/ && $1 != "lo:" { sum += $2 } END { print sum }')
-    [ "$received" -gt 0 ]
-    [ "$received" -lt 4000000 ]
+    [ "$received" -gt 8000000 ]
+    [ "$received" -lt 12000000 ]
     eventually eval "at kate potluck snapshots --from '$here/disk/c' --words '$here/cat.txt' | grep kate-pc"
 }
 
@@ -404,7 +406,8 @@ case_the_club_outlives_the_founders_house() {
     says "any member's house"
     ends 0 at anna potluck recover --yes --sheet "$here/ann.txt" --at "$(outside bob)"
     same "$(<home/anna/letter.txt)" 'Dear all'
-    eventually eval "at anna potluck snapshots | grep anna-pc"
+    # The first try may meet the successor's joining, and the agent tries again after a minute.
+    WITHIN=100 eventually eval "at anna potluck snapshots | grep anna-pc"
     ends 0 at anna potluck join "$(at bob potluck invite ann)" --yes --space 1GB --words "$here/ann.txt" --no-backup
     ends 1 at anna potluck invite dan
     says 'potluck node restore-key'

@@ -91,6 +91,11 @@ case_a_conflict_copy_names_its_writer_and_both_are_told() {
     holds m/plan\ \(conflict\ desk\ * theirs
     for log in m.log n.log; do eventually grep 'two devices changed plan' $log; done
     same "$(grep -c 'two devices' m.log)" 1
+    eventually eval "grep 'two computers changed plan, and one version is kept as plan (conflict desk' <(potluck status 2>&1)"
+    rm m/plan\ \(conflict*
+    potluck mount --flush m
+    potluck status >status 2>&1 || true
+    same "$(grep -c 'two computers' status)" 0
 }
 
 case_a_change_beats_a_removal_and_a_new_mode() {

@@ -208,8 +208,10 @@ case_writes_are_staged_while_the_cluster_is_away() {
     noise 40M >f/a
     mounted m --cache-size 32MiB
     mkdir m/d
-    potluck mount --flush m
+    unmounted m
     killed node1
+    # A mount that has had the cluster would wait two minutes for room.
+    mounted m --cache-size 32MiB
     echo 1 >m/d/small
     sync m/d/small
     ends 1 cp f/a m/d/a
@@ -273,7 +275,10 @@ case_a_good_copy_does_not_mend_a_damaged_file() {
     damaged
     mounted m
     cp f/a m/a
-    remounted m --refresh 1s
+    unmounted m
+    # Only this computer's cache has the copy.
+    rm -r keys/default/cache
+    mounted m --refresh 1s
     ends 2 cmp f/a m/a
     says 'Input/output error'
     potluck put --reread f/a a

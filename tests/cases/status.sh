@@ -36,6 +36,20 @@ case_the_verdict_and_the_exit_code_follow_the_machines() {
     all_tell 9 'No: .*"attic"'
 }
 
+case_a_healthy_status_fits_a_small_terminal_and_a_pipe_gets_all() {
+    needs python3
+    vault 3 --scheme 2+1
+    potluck backup f -q
+    eventually tells 0 Yes status
+    says '^usual odds'
+    ends 0 env NO_COLOR=1 python3 "$cases/terminal.py" -- potluck status
+    says '^room .* left'
+    never_says 'usual odds|vault|cluster|node|snapshot'
+    [ "$(fold -w 100 "$here.said" | wc -l)" -le 12 ]
+    ends 0 env NO_COLOR=1 python3 "$cases/terminal.py" -- potluck status --all
+    says '^usual odds'
+}
+
 case_status_does_not_wait_for_a_quorum_that_has_just_died() {
     vault 3 --scheme 1+2
     potluck backup f -q

@@ -13,12 +13,23 @@ case_a_large_loss_is_named_and_the_backup_before_it_can_be_chosen() {
     loses cat
     ends 3 at kate potluck recover --yes --sheet "$here/cat.txt"
     says "lost 13 files.*--backup $before"
+    says '^node  *gives [1-9]'
     tells kate "had lost 13 files.*--backup $before"
     ends 2 at kate potluck recover --yes --sheet "$here/cat.txt" --computer cat-pc --backup list
     says "$before"
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt" --backup "$before"
     same "$(cat home/kate/Docs/{letter,photo11} | xargs)" 'Dear all 12'
     ends 1 tells kate 'had lost'
+}
+
+case_a_loss_that_was_meant_is_not_named_again() {
+    club
+    cat_has_photos
+    cat_is_ruined
+    loses cat
+    ends 0 typing kate 'Which one' '' stolen '' 'Which backup' 1 Begin '' -- potluck recover --sheet "$here/cat.txt"
+    ends 0 at kate potluck recover --yes
+    never_says 'lost 13 files'
 }
 
 case_a_chosen_backup_does_not_give_way_to_a_newer_one() {

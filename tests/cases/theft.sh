@@ -423,7 +423,7 @@ case_nights_from_before_a_theft_stay_the_latest_and_a_second_run_agrees() {
     for _ in 1 2; do
         ends 0 as new potluck vault recover --sheet ann.txt --stolen --yes --since "$safe"
         never_says 'never locked'
-        says 'Nothing that the history has is missing'
+        says 'No backup is missing now'
         same "$(as new potluck dump latest "$here/ann/Photos/note")" night
     done
 }

@@ -3,6 +3,8 @@
   watched   compares the whole folder after each step
   cold      compares only each step's result and file, so that steps meet what the mount has not looked at yet
   killed    like cold, and kills the mount at random moments
+  travels   like cold, and the line goes for some steps and a remount, after another device has written, pruned and
+            recoded. It needs `second_device`, and the nodes' process ids in node*.pid
 
 Commits run beside the steps, and files stay open over them. After a flush, a second mount shows what the cluster has.
 A seed repeats the operations, but not the timing of commits and kills. Needs an empty vault, and leaves it empty.
@@ -12,6 +14,7 @@ import collections
 import glob
 import os
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -30,6 +33,16 @@ DEAD = ("ENOTCONN", "ECONNABORTED", "EIO")
 
 def potluck(*arguments):
     return subprocess.Popen(["potluck", "--quiet", *arguments])
+
+
+def other(*arguments):
+    succeeds(potluck("--home", "other", *arguments))
+
+
+def signal_nodes(number):
+    for name in glob.glob("node*.pid"):
+        with open(name) as file:
+            os.kill(int(file.read()), number)
 
 
 def succeeds(process):
@@ -69,6 +82,7 @@ class Trial:
         self.history, self.counts = [], collections.Counter()
         os.mkdir("plain")
         self.plain = Folder("plain")
+        self.is_online = True
         self.start()
 
     def note(self, *event):
@@ -77,8 +91,10 @@ class Trial:
 
     def start(self):
         # A short refresh makes the kernel ask again, and a small staging is soon full.
-        self.mount = Mount("m", "--refresh", "1s", "--cache-size", self.dice.choice(["32MiB", "1GiB"]))
-        self.flushing = self.mount.flush()
+        size = "1GiB" if self.kind == "travels" else self.dice.choice(["32MiB", "1GiB"])
+        self.mount = Mount("m", "--refresh", "1s", "--cache-size", size)
+        if self.is_online:
+            self.flushing = self.mount.flush()
 
     def step(self):
         operation = choose(self.dice, self.plain)
@@ -89,13 +105,14 @@ class Trial:
             agree("the file", self.plain.apply(look), self.mount.apply(look))
         if self.kind == "watched":
             agree("the mount", self.plain.picture(content=False), self.mount.picture(content=False))
-        if self.dice.randrange(8) == 0 and self.flushing.poll() is not None:
+        if self.dice.randrange(8) == 0 and self.is_online and self.flushing.poll() is not None:
             succeeds(self.flushing)
             self.note("commit")
             self.flushing = self.mount.flush()
 
     def compare_cluster(self):
-        fresh = Mount("fresh", "--read-only")
+        # A mount of this device would fill the same cache.
+        fresh = Mount("fresh", "--read-only", *(["--home", "other"] if self.kind == "travels" else []))
         expected = self.plain.picture()
         agree("the cluster", expected, fresh.picture())
         if self.kind == "watched":
@@ -115,6 +132,62 @@ class Trial:
         self.mount.unmount()
         self.start()
         self.compare_cluster()
+
+    def upkeep(self):
+        """Another device adds a folder that the mount never visits, and moves all data to other stripes."""
+        scheme = ["1+2", "1+1"][self.counts["upkeep"] % 2]
+        self.note("upkeep", scheme)
+        self.plain.close_all()
+        self.mount.unmount()
+        before = offline_state()
+        os.makedirs("theirs/deep", exist_ok=True)
+        for number in range(300):
+            with open(f"theirs/deep/{number}", "w") as file:
+                file.write(scheme)
+        other("put", "-r", "theirs", "theirs")
+        other("vault", "scheme", scheme)
+        other("vault", "recode")
+        other("prune", "--now", "--max-unused", "0")
+        self.start()
+        succeeds(self.flushing)
+        deadline = time.monotonic() + PATIENCE
+        while offline_state() == before:
+            assert time.monotonic() < deadline, "the mount does not fetch the names"
+            time.sleep(0.05)
+
+    def compare_offline(self):
+        """All that the mount has written is there, and so are the names and the small files of the other device."""
+        found = self.mount.picture()
+        agree("the other device's files", 300, sum(path.startswith("theirs/deep/") for path in found))
+        agree("the mount", self.plain.picture(), {path: it for path, it in found.items() if path[:6] != "theirs"})
+
+    def travel(self):
+        """A call that needs the nodes would wait for longer than a case may take, or fail after the remount."""
+        self.upkeep()
+        self.note("offline")
+        self.is_online = False
+        signal_nodes(signal.SIGSTOP)
+        try:
+            for is_remounted in (False, True):
+                if is_remounted:
+                    self.note("remount offline")
+                    self.plain.close_all()
+                    self.mount.close_all()
+                    self.mount.process.kill()
+                    self.mount.process.wait(PATIENCE)
+                    subprocess.run(["umount", "m"], check=True)
+                    self.start()
+                for _ in range(ROUND):
+                    self.step()
+                self.compare_offline()
+        finally:
+            signal_nodes(signal.SIGCONT)
+        self.is_online = True
+        subprocess.run(["rm", "-r", "m/theirs", "theirs"], check=True)
+        deadline = time.monotonic() + PATIENCE
+        while self.mount.flush().wait(PATIENCE) != 0:
+            assert time.monotonic() < deadline, "the mount does not find the nodes again"
+        self.flush()
 
     def kill(self):
         """Every call that has returned must survive. The call that the kill cuts off may or may not."""
@@ -174,7 +247,8 @@ class Trial:
                 self.plain.write(*operation[1:], first=len(arrived))
 
     def run(self, steps):
-        breaks = [self.kill] if self.kind == "killed" else [self.flush, self.flush, self.remount]
+        usual = [self.flush, self.flush, self.remount]
+        breaks = {"killed": [self.kill], "travels": [self.flush, self.travel]}.get(self.kind, usual)
         for number in range(steps // ROUND):
             for _ in range(self.dice.randint(0, 2 * ROUND)):
                 self.step()
@@ -188,12 +262,17 @@ class Trial:
         os.rmdir("plain")
 
 
+def offline_state():
+    with open(os.environ["POTLUCK_HOME"] + "/default/cache/heads", "rb") as file:
+        return file.read()
+
+
 def is_committing():
     return bool(glob.glob(os.environ["POTLUCK_HOME"] + "/*/staging/*/sent"))
 
 
 def main(kind, seed, steps):
-    assert kind in ("watched", "cold", "killed") and int(steps) >= ROUND, __doc__
+    assert kind in ("watched", "cold", "killed", "travels") and int(steps) >= ROUND, __doc__
     trial = Trial(kind, int(seed))
     try:
         trial.run(int(steps))

@@ -54,6 +54,7 @@ test("a tile is green only while its figure is good", () => {
     "Whose backups are late?": { 0: "green", 1: "orange" },
     "Who is away?": { 0: "green", 1: "blue" },
     "How far is repair?": { 0: "green", 1: "blue" },
+    "When is repair done?": { 0: "green", 1: "blue", 2: "orange" },
     "Cannot be read": { 0: "green", 1: "red" },
     "At risk": { 0: "green", 1: "orange" },
     "Full machines": { 0: "green", 1: "orange" },
@@ -74,8 +75,9 @@ test("bytes are counted in GB, as the commands count them", () => {
   const ofBytes = panels.filter((panel) => panel.targets.some(isBytes));
   assert.ok(ofBytes.length > 10);
   for (const panel of ofBytes) {
-    const texts = units(panel).map((unit) => data.formattedValueToString(data.getValueFormat(unit)(3e9, 0)));
-    assert.match(texts.join(), /^3 GB(\/s)?$/, panel.title);
+    const sizes = units(panel).filter((unit) => panel.type !== "table" || !/^(percent|date)/.test(unit));
+    const texts = new Set(sizes.map((unit) => data.formattedValueToString(data.getValueFormat(unit)(3e9, 0))));
+    assert.match([...texts].join(), /^3 GB(\/s)?$/, panel.title);
   }
 });
 

@@ -281,6 +281,16 @@ impl SimCluster {
         self.crash(number);
     }
 
+    /// Has a running node offer so many bytes. Returns false if it is stopped, or needs a start for that.
+    pub(crate) async fn offer_while_running(&mut self, number: usize, bytes: u64) -> bool {
+        let runs = self.slots[number].node.is_some();
+        let is_taken = runs && self.operate_at(number, admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
+        if is_taken {
+            self.slots[number].capacity = bytes;
+        }
+        is_taken
+    }
+
     /// Fills up a node's disk.
     pub fn fill(&self, number: usize) {
         self.slots[number].disk.fill();

@@ -98,7 +98,8 @@ pub fn cluster_gauges(page: &str) -> Result<Vec<Description>> {
 
 /// `expr` as Grafana sends it with this cluster and every node chosen.
 pub fn expand(expr: &str, cluster: &str) -> String {
-    expr.replace("$__rate_interval", "10s").replace("$cluster", cluster).replace("$node", ".*")
+    let timed = expr.replace("$__rate_interval", "10s").replace("$__interval", "5s");
+    timed.replace("$cluster", cluster).replace("$node", ".*")
 }
 
 /// Metrics that `potluck run` exports, and nodes do not.

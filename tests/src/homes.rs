@@ -1,5 +1,6 @@
 //! Friends' homes on the simulated network: a node and a line in each, and a device with a default vault in the first.
 
+pub mod laptop;
 pub mod reading;
 pub mod repairing;
 pub mod writing;

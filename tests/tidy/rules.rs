@@ -91,6 +91,18 @@ impl<'a> Text<'a> {
         !self.is_test() && outside.any(|name| name.iter().skip(1).any(|part| modules.contains(part)))
     }
 
+    /// Whether the code looks for several words in a text, or runs a pattern over a text or an advice.
+    fn searches_prose(&self) -> bool {
+        let calls =
+            ["contains", "includes", "starts_with", "startsWith", "ends_with", "endsWith", "strip_prefix", "replace"];
+        let mut literals =
+            calls.iter().flat_map(|call| self.code.split(&format!(".{call}(\"")).skip(1).collect::<Vec<_>>());
+        let has_pattern = ["text", "advice", "why"].iter().any(|name| {
+            ["match", "replace", "split"].iter().any(|call| self.code.contains(&format!("{name}.{call}(/")))
+        });
+        has_pattern || literals.any(|rest| rest.split('"').next().is_some_and(|literal| literal.trim().contains(' ')))
+    }
+
     /// The length of the longest function, in lines. In formatted code a function ends at its own indentation.
     fn longest_function(&self) -> usize {
         let lines: Vec<&str> = self.all.lines().collect();
@@ -139,7 +151,7 @@ const fn everywhere(name: &'static str, is_broken: fn(&Text<'_>) -> bool) -> Rul
     Rule { name, within: &[""], except: &[], is_broken }
 }
 
-const RULES: [Rule; 21] = [
+const RULES: [Rule; 24] = [
     everywhere("a file has at most 800 lines", |text| {
         !text.path.ends_with(".json") && text.all.lines().count() > LINE_LIMIT
     }),
@@ -185,9 +197,16 @@ const RULES: [Rule; 21] = [
         },
     },
     Rule {
-        name: "of the client, only the command line and the machine's setup import the node",
+        name: "of the client, only the command line, the operations and the machine's setup import the node",
         within: &["client/"],
-        except: &["client/src/cli", "client/src/machine", "client/tests/", "client/examples/"],
+        except: &[
+            "client/src/cli",
+            "client/src/explain.rs",
+            "client/src/machine",
+            "client/src/operations",
+            "client/tests/",
+            "client/examples/",
+        ],
         is_broken: |text| text.names_any(&["potluck_node"]),
     },
     Rule {
@@ -245,8 +264,30 @@ const RULES: [Rule; 21] = [
         },
     },
     Rule {
+        name: "an operation names no front end, and neither asks nor prints",
+        within: &["client/src/operations"],
+        except: &[],
+        is_broken: |text| {
+            let terminal = ["clap", "io::stdin", "print!", "println!", "eprint!", "eprintln!"];
+            text.names_any(&["crate::cli", "crate::page", "crate::agent"]) || text.names_any(&terminal)
+        },
+    },
+    Rule {
+        name: "the machine's setup names no operation and no page",
+        within: &["client/src/machine"],
+        except: &[],
+        is_broken: |text| text.imports(&["operations", "page"]),
+    },
+    Rule {
         name: "the front end leaves decisions about data to the tasks",
-        within: &["client/gateway/", "client/src/agent", "client/src/cli", "client/src/machine", "client/src/page"],
+        within: &[
+            "client/gateway/",
+            "client/src/agent",
+            "client/src/cli",
+            "client/src/machine",
+            "client/src/operations",
+            "client/src/page",
+        ],
         except: &[],
         is_broken: |text| GUARDED_CALLS.iter().any(|call| text.code.contains(&format!(".{call}("))),
     },
@@ -277,6 +318,18 @@ const RULES: [Rule; 21] = [
                     "winreg",
                 ])
         },
+    },
+    Rule {
+        name: "no front end takes a sentence apart",
+        within: &[
+            "client/src/agent",
+            "client/src/cli/status",
+            "client/src/page",
+            "client/src/explain.rs",
+            "client/engine/src/health",
+        ],
+        except: &[],
+        is_broken: |text| !text.is_test() && text.searches_prose(),
     },
     everywhere("a function has at most 100 lines", |text| text.is_rust() && text.longest_function() > FUNCTION_LIMIT),
     everywhere("a line of a comment or a page has at most 120 columns", |text| {
@@ -310,7 +363,8 @@ fn files(folder: &Path, prefix: &str, found: &mut Vec<(String, String)>) -> io::
             let script = ["tests/run", "tests/bench", "tests/soak", ".ci/run", "Dockerfile"]
                 .iter()
                 .any(|end| path.ends_with(end));
-            if script || name.rsplit_once('.').is_some_and(|(_, end)| READ.contains(&end)) {
+            let is_page = path.starts_with("client/src/page/web/") && name.ends_with(".js");
+            if script || is_page || name.rsplit_once('.').is_some_and(|(_, end)| READ.contains(&end)) {
                 found.push((path, fs::read_to_string(entry.path())?));
             }
         }
@@ -382,8 +436,11 @@ fn each_rule_can_fail() {
         ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::survey;\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
         ("client/src/machine/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
+        ("client/src/operations/space.rs", "//! Space.\nuse crate::page::Key;\n"),
+        ("client/src/machine/join.rs", "//! Join.\nuse crate::operations::space;\n"),
         ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
+        ("client/src/page/web/home.js", "if (text.endsWith(\"not affected.\")) show();\n"),
         ("node/src/tall.rs", &tall),
         ("node/src/wide.rs", &wide),
         ("deploy/sample.toml", &place),

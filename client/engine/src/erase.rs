@@ -215,6 +215,7 @@ impl Erasure {
             let replaced = preview.snapshots.iter().map(|old| Snapshot::identity(&old.snapshot));
             erasures.add_replaced(replaced, session.now_ms());
         })?;
+        session.forget_cached(preview.in_present_files)?;
         writer.commit().await?;
         if let Some(newest) = preview.snapshots.iter().max_by_key(|it| it.snapshot.complete) {
             exclusions::note_erased(session, &self.target.name, newest)?;

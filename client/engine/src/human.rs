@@ -6,7 +6,8 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
-pub use potluck_proto::human::rough as size;
+use potluck_proto::human::harmless;
+pub use potluck_proto::human::{rough as size, shell_word};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::dates;
@@ -109,17 +110,12 @@ pub fn mode(kind: char, mode: u32) -> String {
     text
 }
 
-/// Escapes control characters and invalid UTF-8 in a path, so that no name moves the cursor.
+/// Escapes control and direction characters and invalid UTF-8 in a path, so that no name moves the cursor, or turns the
+/// text around it.
 pub fn name(path: &[u8]) -> String {
     let mut text = String::new();
     for chunk in path.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            if letter.is_control() {
-                text.extend(letter.escape_default());
-            } else {
-                text.push(letter);
-            }
-        }
+        text += &harmless(chunk.valid());
         text.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }
     text
@@ -199,6 +195,7 @@ mod tests {
     fn names_cannot_play_with_the_terminal() {
         assert_eq!(name(b"a/\x1b[2Jb\xff\n"), "a/\\u{1b}[2Jb\\xff\\n");
         assert_eq!(name("größe".as_bytes()), "größe");
+        assert_eq!(name("\u{202e}gpj.exe".as_bytes()), "\\u{202e}gpj.exe");
         assert_eq!(mode('-', 0o640), "-rw-r-----");
         assert_eq!((count(1, "file"), count(2, "file")), ("1 file".into(), "2 files".into()));
     }

@@ -90,6 +90,18 @@ pub(crate) fn is_among_programs(path: &[u8]) -> bool {
         .any(|name| name.starts_with(b".") || matches!(name, b"AppData" | b"Library" | b"snap"))
 }
 
+/// Whether a key is one of the files that start Potluck's agent, or show it in a menu. Each computer makes its own.
+pub(crate) fn starts_potluck(key: &[u8]) -> bool {
+    const FOLDERS: [&str; 5] = ["applications", "autostart", "user", "default.target.wants", "LaunchAgents"];
+    let mut names = key.rsplit(|byte| *byte == b'/');
+    let is_ours = names.next().is_some_and(|name| name.starts_with(b"potluck-agent"));
+    let folder = names.next().unwrap_or_default();
+    is_ours
+        && FOLDERS.iter().any(|known| known.as_bytes() == folder)
+        && has_ending(key, "desktop service plist")
+        && is_among_programs(key)
+}
+
 /// A folder of this name has snapshots if it is a subvolume or a mount. Test programs use the name too.
 pub(crate) const SNAPPER: &str = ".snapshots";
 

@@ -41,6 +41,8 @@ mod known_paths;
 mod loss_rule;
 mod lru;
 #[doc(hidden)]
+pub mod message;
+#[doc(hidden)]
 pub mod nightly;
 #[doc(hidden)]
 pub mod os;

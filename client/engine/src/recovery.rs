@@ -43,6 +43,7 @@ use self::tally::PartResult;
 pub use self::tally::Tally;
 use crate::archive::{FileError, Reporter, RestoreError};
 use crate::human;
+use crate::message::Message;
 use crate::session::{Choices, Freshness, Home, Session, SessionError, VaultFolder};
 use crate::vault::gaps::Gaps;
 
@@ -240,7 +241,7 @@ impl Recovery {
                 return Ok(());
             }
             if is_suspect {
-                plan.notes.push("The files from before stay here, and their newer versions are put aside.".into());
+                plan.note(Message::plain("The files from before stay here, and their newer versions are put aside."));
             }
             let paths = lost.main().snapshot.paths.iter();
             let new = Vec::from_iter(paths.filter(|path| !self.plan.covers(path) && !self.plan.spares(path)));
@@ -274,12 +275,15 @@ impl Recovery {
             if session.may_remove().is_ok() && !is_overdue {
                 return Ok(());
             }
-            self.plan.notes.push(format!("{name} is not shut out: see 'potluck device list', and revoke it."));
+            self.plan.note(Message::new(
+                format!("{name} is not shut out. Do that under Settings."),
+                format!("{name} is not shut out: see 'potluck device list', and revoke it."),
+            ));
         }
         if !has_ended {
             self.plan.is_partial = true;
             let date = human::date(self.plan.backup_ms);
-            self.plan.notes.push(format!("What has changed on {name} since {date} is only there."));
+            self.plan.note(Message::plain(format!("What has changed on {name} since {date} is only there.")));
         }
         self.handover = None;
         Ok(())

@@ -73,6 +73,7 @@ pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
 #[doc(hidden)]
 pub use self::setup::folders::Opener;
+pub(crate) use self::setup::offline::NameKeeper;
 pub(crate) use self::sheet::outdated_sheet;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
@@ -474,7 +475,7 @@ impl Session {
         state::accept_nightly_rollback(self, shown)
     }
 
-    /// The last state that a session with a cache on disk has read; `None` if the cache has lost it.
+    /// The state that sessions with a cache on disk keep for work without the cluster; `None` if the cache has lost it.
     pub async fn last_state(&self) -> Option<State> {
         setup::offline::last_state(self).await
     }

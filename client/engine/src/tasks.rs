@@ -19,6 +19,8 @@ pub mod json;
 pub mod lookup;
 pub mod moving;
 mod observer;
+#[doc(hidden)]
+pub mod pieces;
 pub mod prune;
 pub mod recode;
 pub mod retag;

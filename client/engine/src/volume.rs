@@ -6,6 +6,8 @@
 mod commit;
 pub mod conflicts;
 mod error;
+mod line;
+mod offline;
 mod paths;
 mod reading;
 mod room;
@@ -22,21 +24,23 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use potluck_proto::sync::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::commit::UploadError;
-use self::conflicts::new_conflicts;
+use self::conflicts::{new_conflicts, note_conflicts};
 pub use self::error::VolumeError;
+use self::line::may_be_absence;
 use self::reading::Reading;
 use self::room::Space;
 pub use self::settings::{Settings, Shows};
 pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
 use self::uploads::Uploads;
-use self::view::{Base, Line, Listing, Nodes, Stop, View, nanoseconds};
+use self::view::{Base, Line, Listing, Nodes, Stop, Versions, View, nanoseconds};
+use crate::cluster::Stale;
 use crate::lru::Lru;
 use crate::os::simulated;
 use crate::session::home::is_full;
-use crate::session::{Session, SessionError, State, is_loss};
+use crate::session::{NameKeeper, Session, SessionError, State, is_loss};
 use crate::vault::merge::Conflict;
 
 /// Most conflict copies that are remembered, so that each is told once.
@@ -73,6 +77,12 @@ pub struct Volume {
     readings: Mutex<HashMap<u64, Reading>>,
     /// The names of the conflict copies that the user has heard of.
     told: Mutex<Lru<Bytes, ()>>,
+    /// The conflicts that are not saved for `status` yet.
+    unsaved: Mutex<Vec<Conflict>>,
+    line: line::Line,
+    /// The newest state that was read, and what fetches its names.
+    newest: watch::Sender<State>,
+    names: tokio::sync::Mutex<NameKeeper>,
     space: Mutex<Space>,
     uploads: Mutex<Uploads>,
     /// One upload runs at a time. The value is the journal's position up to which all is committed.
@@ -105,13 +115,18 @@ impl Volume {
         if let Some(staging) = &mut staging {
             staging.limit_to(settings.staging_limit);
         }
-        let (base, space) = tokio::join!(Base::of(session, state.clone(), None, false), Space::first(session));
+        session.cluster().spare_absent_nodes(state.is_recalled());
+        let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::first(session));
         Arc::new(Self {
             session: session.clone(),
             view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
             settings,
             readings: Mutex::default(),
             told: Mutex::new(Lru::new(TOLD)),
+            unsaved: Mutex::default(),
+            line: line::Line::new(!state.is_recalled()),
+            newest: watch::Sender::new(state.clone()),
+            names: tokio::sync::Mutex::default(),
             space: Mutex::new(space),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
@@ -124,7 +139,7 @@ impl Volume {
 
     /// Uploads changes and follows other devices, until it is dropped.
     pub async fn run(&self) {
-        tokio::join!(self.keep_uploading(), self.write_behind(), self.watch_space(), self.follow());
+        tokio::join!(self.keep_uploading(), self.write_behind(), self.watch_space(), self.follow(), self.keep_names());
     }
 
     async fn follow(&self) {
@@ -159,7 +174,7 @@ impl Volume {
         let before = self.base();
         let base = self.base_after(&before).await?;
         let mut view = self.view();
-        // An upload that has ended meanwhile knows better.
+        // An upload that has ended meanwhile knows better. After any other change, the next look comes soon enough.
         if Arc::ptr_eq(&view.base, &before) {
             view.base = Arc::new(base);
         }
@@ -167,13 +182,11 @@ impl Volume {
     }
 
     async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
-        let mut base = Base::of(
-            &self.session,
-            self.session.state_onwards().await?,
-            Some(before),
-            self.settings.shows == Shows::Files,
-        )
-        .await;
+        let state = self.session.state_onwards().await;
+        self.note_contact(!matches!(state, Err(SessionError::NoQuorum(Stale::TooFew { .. }))));
+        let state = state?;
+        self.newest.send_replace(state.clone());
+        let mut base = Base::of(&self.session, state, Some(before)).await;
         if self.settings.shows != Shows::Files {
             base.keep_files_of(before);
             return Ok(base);
@@ -184,6 +197,15 @@ impl Volume {
             // A person may have renamed or copied one in this mount.
             new.retain(|conflict| !self.view().changes().contains_key(&conflict.copy));
             new.into_iter().for_each(|conflict| self.tell_conflict(conflict));
+        }
+        let unsaved = std::mem::take(&mut *self.unsaved.lock());
+        if !unsaved.is_empty() {
+            let (session, now_ms) = (self.session.clone(), self.session.now_ms());
+            let note = move || {
+                note_conflicts(session.folder(), &unsaved, now_ms);
+                Ok(())
+            };
+            let _ = off_thread(note).await;
         }
         Ok(base)
     }
@@ -231,11 +253,38 @@ impl Volume {
             Stop::Lost(_) => return Err(VolumeError::Failed),
             Stop::Needs(node) => base.load(nodes, *node).await,
             Stop::NeedsMany { from, entries } => base.load_many(nodes, from, entries).await,
+            Stop::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
         };
         let Err(error) = loaded else { return Ok(()) };
+        if may_be_absence(&error) && (self.awaits_cluster().await || self.fall_back().await) {
+            *nodes = Nodes::default();
+            return Ok(());
+        }
         // The operation may do without a lost node.
         let (is_lost, refusal) = (is_loss(&error), self.fail(self.cause(error)));
         if is_lost { Ok(()) } else { Err(refusal) }
+    }
+
+    /// Without the cluster, the versions that were loaded earlier must do.
+    async fn load_versions(&self, base: &Base, nodes: &mut Nodes) -> Result<(), VolumeError> {
+        let loaded = match self.line.is_given_up() {
+            true => Err(SessionError::NoHistory(None)),
+            false => Versions::load(&self.session, &base.state).await,
+        };
+        match loaded {
+            Ok(versions) => {
+                let mut view = self.view();
+                view.base = Arc::new(view.base.with_versions(versions));
+            }
+            Err(_) if base.knows_versions() => {}
+            Err(error) if may_be_absence(&error) && self.awaits_cluster().await => return Ok(()),
+            Err(_) if self.line.is_given_up() => {
+                return Err(self.fail("the history cannot be listed without the cluster"));
+            }
+            Err(error) => return Err(self.fail(self.cause(error))),
+        }
+        nodes.has_versions = true;
+        Ok(())
     }
 
     async fn in_time<T>(&self, fetch: impl Future<Output = Result<T, VolumeError>>) -> Result<T, VolumeError> {
@@ -251,6 +300,7 @@ impl Volume {
         let mut told = self.told.lock();
         if told.get(&conflict.copy).is_none() {
             told.insert(conflict.copy.clone(), (), 1);
+            self.unsaved.lock().push(conflict.clone());
             self.tell(Event::Conflict(conflict));
         }
     }

@@ -30,7 +30,7 @@ impl HungShares {
         let is_stuck = standstill >= STANDSTILL;
         if is_stuck && self.search.is_none() && self.searched.is_none_or(|at| at.elapsed() >= STANDSTILL) {
             self.searched = Some(Instant::now());
-            let folders = Profile::nightly(vault).and_then(|profile| profile.paths("paths")).unwrap_or_default();
+            let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
             self.search = std::thread::Builder::new().spawn(move || MountedDisks::now().hung(&folders)).ok();
         }
         let hung = self.search.take_if(|search| search.is_finished()).and_then(|search| search.join().ok());

@@ -9,11 +9,11 @@ use std::time::Duration;
 use potluck_proto::os::running_time;
 use potluck_proto::sync::Mutex;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::ChildStderr;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::child::{ChildEvent, each_event};
 use crate::machine::agent::{options, usable};
 use crate::machine::now_ms;
 use crate::os::Group;
@@ -142,26 +142,25 @@ impl Worker {
 }
 
 async fn listen(pipe: ChildStderr, heard: Arc<Mutex<Heard>>) {
-    let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
-    while (&mut pipe).take(LINE_LIMIT).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
-        let (value, mut heard) = (serde_json::from_slice::<Value>(&line).unwrap_or_default(), heard.lock());
-        let plain = String::from_utf8_lossy(&line);
-        if value.get("progress").is_some() {
-            if heard
-                .progress
-                .as_ref()
-                .is_none_or(|old| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != value[key]))
-            {
-                heard.moved = Some(running_time());
+    each_event(pipe, LINE_LIMIT, |event| heard.lock().take(event)).await;
+}
+
+impl Heard {
+    fn take(&mut self, event: ChildEvent) {
+        match event {
+            ChildEvent::Progress(now) => {
+                let differs = |old: &Value| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != now[key]);
+                if self.progress.as_ref().is_none_or(differs) {
+                    self.moved = Some(running_time());
+                }
+                self.progress = Some(now);
             }
-            heard.progress = Some(value);
-        } else if let Some(text) =
-            value["error"].as_str().or(value["warning"].as_str()).or(value.is_null().then(|| plain.trim()))
-        {
-            // The first ones and the last are the most telling.
-            heard.said.truncate(SAID_LIMIT - 1);
-            heard.said.push(text.into());
+            ChildEvent::Warning(message) | ChildEvent::Failure(message) => {
+                // The first ones and the last are the most telling.
+                self.said.truncate(SAID_LIMIT - 1);
+                self.said.push(message.text);
+            }
+            ChildEvent::Question(_) | ChildEvent::Other => {}
         }
-        line.clear();
     }
 }

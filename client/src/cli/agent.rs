@@ -154,7 +154,9 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => {
             let status = Box::pin(status::unattended(context, None)).await?;
-            screen.object(&json!(status))?
+            let mut object = json!(status);
+            object["page"] = json!(status.for_page());
+            screen.object(&object)?
         }
         #[cfg(feature = "embedded")]
         Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,

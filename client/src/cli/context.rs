@@ -5,6 +5,7 @@ pub(super) mod from;
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
+use potluck_engine::message::Message;
 use potluck_proto::clocks;
 use zeroize::Zeroizing;
 
@@ -122,22 +123,29 @@ impl<'a> Context<'a> {
     /// Warns if the cluster's operator has ended the vault.
     pub(super) fn tell_of_end(&self, session: &Session) {
         if let Some(ended) = session.ended() {
-            self.screen.warn(format!(
+            let until = human::date(ended.kept_until_ms());
+            let plain =
+                format!("The founder has ended your backups. They can only be read, and are deleted after {until}.");
+            self.screen.tell(Message::new(plain, format!(
                 "the cluster's operator has ended this vault on {}. It can only be read, and nodes begin to delete it \
                  after {}. Get your files out before then, with 'potluck restore --target FOLDER' and 'potluck get -r \
                  / FOLDER', or ask the operator to undo this",
                 human::date(ended.since_ms),
-                human::date(ended.kept_until_ms())
-            ));
+                until
+            )));
         }
     }
 
     /// Warns if this machine's clock disagrees with the nodes' clocks.
     pub(super) fn tell_of_clock(&self, session: &Session) {
         if let Some(off) = clocks::wrong(session.cluster().clock_ahead_ms((self.environment.clock)())) {
-            self.screen.warn(format!(
-                "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \
+            let plain = "This computer's clock differs from the club's. Set it, or backups get wrong times.";
+            self.screen.tell(Message::new(
+                plain,
+                format!(
+                    "this machine's clock is {off} of the nodes' clocks: correct it. Until then, new snapshots and \
                  expiring device tokens may get wrong times"
+                ),
             ));
         }
     }

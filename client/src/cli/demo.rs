@@ -68,12 +68,18 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
         None => Goods::default_goods(),
     };
     let mut nodes = Nodes::in_temporary_folder(demo.keep)?;
+    if demo.keep && !screen.json {
+        nodes.size_for(goods.bytes());
+    }
     let remains = "The cluster and its files are gone.";
     let code = crate::cli::unless_interrupted(screen, remains, async {
         play(&mut nodes, goods, screen).await?;
         if demo.keep {
             nodes.revive().await?;
             let home = home(&nodes, LAST);
+            if !screen.json {
+                watching::prepare(&mut nodes, &home, screen).await?;
+            }
             story::how_to_go_on(screen, &mut nodes, &home)?;
         }
         Ok(ExitCode::Success)

@@ -3,17 +3,18 @@
 use std::io::ErrorKind;
 
 use potluck_engine::copy::CopyError;
+use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
 use potluck_gateway::SetupError;
 
 use super::advice;
-use crate::ExitCode;
 use crate::archive::PatternError;
 use crate::machine::MachineError;
 use crate::session::gifts::GiftError;
 use crate::session::{SessionError, UpdateError};
 use crate::tasks::TaskError;
 use crate::vault::VaultError;
+use crate::{ExitCode, explain};
 
 /// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -118,11 +119,21 @@ impl Failure {
 
 /// Formats an error with its causes. Skips a cause that the message already includes.
 pub(super) fn text(error: &anyhow::Error) -> String {
-    let facts = error.chain().skip(1).fold(error.to_string(), |text, cause| {
-        let cause = cause.to_string();
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    });
-    facts + &advice::after(error)
+    explain::text(error.as_ref()) + &advice::after(error)
+}
+
+/// The same for both front ends.
+pub(super) fn message(error: &anyhow::Error) -> Message {
+    let mut message = explain::failure(error);
+    let text = text(error);
+    message.has_details |= text != message.text;
+    message.text = text;
+    message
+}
+
+/// A [`Usage`] error whose words also suit the page.
+pub(super) fn refusal(text: &str) -> anyhow::Error {
+    anyhow::Error::new(Usage(text.into())).context(Message::plain(text))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::options::Options;
 use super::terminal::screen::Screen;
 use crate::archive::paths::{absolute, as_stored};
 use crate::machine::agent_folder::AgentFolder;
-use crate::page::selection::{keep_targets, on_disk};
+use crate::operations::selection::{keep_targets, on_disk};
 use crate::session::home::expanded;
 use crate::session::{Choices, Session, VaultFolder};
 use crate::tasks::status::Computer;

@@ -154,10 +154,11 @@ fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Res
         object["mounted"] = path.to_string_lossy().into();
         return screen.object(&object);
     }
+    let word = crate::human::shell_word(path);
     let (path, kind) = (path.display(), if ready.read_only { ", read-only" } else { "" });
     screen.remark(match &ready.log {
-        Some(log) => format!("mounted at {path}{kind}; potluck umount {path} ends it. Warnings go to {log}"),
-        None if ready.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {path} ends it"),
-        None => format!("mounted at {path}; Ctrl-C or potluck umount {path} ends it"),
+        Some(log) => format!("mounted at {path}{kind}; potluck umount {word} ends it. Warnings go to {log}"),
+        None if ready.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {word} ends it"),
+        None => format!("mounted at {path}; Ctrl-C or potluck umount {word} ends it"),
     })
 }

@@ -1,4 +1,4 @@
-//! `potluck join` and `found`: their flags, the first backup and the summary. The rules are in `machine/ways`.
+//! `potluck join` and `found`: their flags, the first backup and the summary. The rules are in `operations/ways`.
 
 mod errands;
 mod invite;
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use clap::Args;
 use potluck_engine::agent::Settings;
 use potluck_engine::nightly::waits_for_first_friend;
-use potluck_node::cli::About;
+use potluck_node::control::{About, Setting};
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 
@@ -42,7 +42,7 @@ use crate::dates::time_of_day;
 use crate::human::{self, short};
 use crate::machine::host::Passphrase;
 use crate::machine::node::usual_folder;
-use crate::machine::ways::{self, Arrived, Way, Wishes};
+use crate::operations::ways::{self, Arrived, Way, Wishes};
 use crate::session::VaultFolder;
 use crate::session::home::expanded;
 
@@ -195,7 +195,7 @@ async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<
 
 /// Sums the set-up up. If it `waits`, that comes with the first backup, or with a lost computer's files.
 async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
-    let (screen, Arrived { join, joined, recovers, locked_out, .. }) = (context.screen, arrived);
+    let (screen, Arrived { join, joined, recovers, began_ms, locked_out, .. }) = (context.screen, arrived);
     let mut code = ExitCode::Success;
     if waits_for_first_friend(&join.vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
@@ -224,7 +224,7 @@ async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> an
     if let Some(out) = locked_out {
         code = code.max(tell_of_theft(screen, &join.vault, out)?);
     }
-    Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault).await?) } else { code })
+    Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault, *began_ms).await?) } else { code })
 }
 
 /// Asks for a vault's passphrase, if there is anybody to ask.
@@ -240,13 +240,13 @@ impl Setup {
         let Self { name, advertise, port_mapping, dht, listen, http, .. } = self;
         let limit = &options.limit_upload.map(|limit| limit.to_string());
         let settings = [
-            ("name", name),
-            ("advertise", advertise),
-            ("port-mapping", port_mapping),
-            ("dht", dht),
-            ("listen", listen),
-            ("http", http),
-            ("limit-upload", limit),
+            (Setting::Name, name),
+            (Setting::Advertise, advertise),
+            (Setting::PortMapping, port_mapping),
+            (Setting::Dht, dht),
+            (Setting::Listen, listen),
+            (Setting::Http, http),
+            (Setting::LimitUpload, limit),
         ];
         Wishes {
             asks: !self.yes,

@@ -4,10 +4,12 @@
 //! and then the error.
 
 mod backups;
+mod brief;
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use clap::Args;
 use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
 use potluck_engine::nightly::{self, AgentFile, Settings};
 use potluck_proto::shares::Account;
@@ -31,9 +33,19 @@ const ACCOUNTS_SHOWN: usize = 12;
 /// Most gaps on the screen.
 const GAPS_SHOWN: usize = 4;
 
-pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<ExitCode> {
+#[derive(Debug, Args)]
+#[command(after_help = verdict::EXIT_CODES)]
+pub(super) struct StatusCommand {
+    /// Also show the odds, the guard against theft and the members' shares. Default if the output is no terminal
+    #[arg(long, short)]
+    all: bool,
+    #[command(flatten)]
+    pub(super) source: StatusOptions,
+}
+
+pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyhow::Result<ExitCode> {
     let (screen, mut status) = (context.screen, Status::default());
-    let asked = if let Some(data) = args.node_folder(context)? {
+    let asked = if let Some(data) = args.source.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
         status = at_home(context, &context.folder()?).await;
@@ -51,6 +63,8 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusOptions) -> anyho
         object["copies"] = json!(status.vault.as_ref().map(|vault| copies::objects(vault, status.now_ms)));
         object["error"] = json!(error);
         screen.object(&object)?;
+    } else if screen.is_watched() && !args.all && status.vault.is_some() {
+        verdict::print(screen, &status.answer(), &[brief::table(&status, agent.as_ref())])?;
     } else {
         verdict::print(
             screen,
@@ -70,7 +84,9 @@ pub(super) async fn at_home(context: &Context<'_>, vault: &VaultFolder) -> Statu
     let now_ms = (context.environment.clock)();
     let mut status = Status::at_home(LocalFacts::of(vault), now_ms);
     status.local.first_seen_ms = Told::read(vault).first_seen_ms();
-    status.local.hold = Report::of(vault, now_ms).ok().flatten().and_then(|report| report.activity?.waits_for);
+    let activity = Report::of(vault, now_ms).ok().flatten().and_then(|report| report.activity).unwrap_or_default();
+    status.local.hold = activity.waits_for;
+    status.local.is_working = activity.working;
     let staged = super::mount::staged::waits(context.screen, vault).await;
     status.is_staging_stuck = staged.iter().any(|(_, is_stuck)| *is_stuck);
     status.waits = staged.into_iter().map(|(line, _)| line).collect();
@@ -180,7 +196,8 @@ fn add_history(status: &Status, table: &mut Table) {
 fn add_problems(status: &Status, table: &mut Table) {
     let answer = status.answer();
     let problems = status.problems();
-    for problem in problems.iter().filter(|problem| !answer.text.contains(&problem.text)) {
+    let leading = status.leading(&problems);
+    for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
         let label = match problem.kind {
             // The line "stored data" has these.
             ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown => continue,
@@ -198,10 +215,17 @@ fn add_problems(status: &Status, table: &mut Table) {
     let stored = status.answer_on_stored();
     let of_all = status.verdict_on_stored();
     if answer != stored {
-        table.fact("stored data", stored.text.strip_prefix("Yes. ").unwrap_or(&stored.text));
+        table.fact("stored data", status.line_on_stored());
     }
     if of_all.answer != stored.answer {
         table.fact("others' data", Vec::from_iter([of_all.text].into_iter().chain(of_all.advice)).join(" "));
+    }
+}
+
+fn add_dht(status: &Status, table: &mut Table) {
+    let machines = Vec::from_iter(status.machines_on_dht()).join(", ");
+    if !machines.is_empty() {
+        table.fact("published", format!("the address of {machines}, on BitTorrent's DHT"));
     }
 }
 
@@ -214,6 +238,7 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
         let only = reports.label(only);
         table.fact("deputy", format!("none, so only {only} can invite ('potluck node doctor' there names one)"));
     }
+    add_dht(status, table);
     let has_share = status.account().is_some_and(|account| account.share_bytes.is_some());
     let borrows = has_share && status.account().is_some_and(|account| account.allowed_bytes > account.share_bytes);
     let (room, limit) = match status.room_by_quota().filter(|room| *room <= reports.room()) {

@@ -4,7 +4,7 @@ pub(super) mod delete;
 pub(crate) mod device;
 mod holds;
 pub(super) mod lock;
-mod moving;
+pub(super) mod moving;
 mod recover;
 
 use std::fmt::Display;

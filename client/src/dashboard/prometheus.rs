@@ -1,15 +1,15 @@
 //! Configures, starts and asks a Prometheus.
 
+use std::fmt;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use ureq::Agent;
@@ -20,8 +20,8 @@ use crate::os::Group;
 const RULES: &str = include_str!("alerts.yml");
 const _: () = assert!(RULES.len() > 1000, "this checkout lacks symbolic links: set git's core.symlinks");
 
-/// The steps of a curve.
-pub(super) const POINTS: u64 = 180;
+/// Most steps of a curve.
+const POINTS: u64 = 180;
 
 const QUERY_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -65,8 +65,44 @@ impl Scrape {
     }
 }
 
+/// The times of a curve's points, in seconds since 1970. The last one is `end`.
+#[derive(Clone, Copy)]
+pub(super) struct Period {
+    pub(super) start: u64,
+    pub(super) end: u64,
+    pub(super) step: u64,
+}
+
+impl Period {
+    /// At least `seconds` long, and less than one step longer.
+    pub(super) fn until(end: u64, seconds: u64) -> Self {
+        let step = seconds.div_ceil(POINTS).max(1);
+        Self { start: end.saturating_sub(seconds.next_multiple_of(step)), end, step }
+    }
+}
+
+/// Selects one cluster's series in a query.
+pub(crate) struct ClusterLabel {
+    name: &'static str,
+    id: String,
+}
+
+impl ClusterLabel {
+    /// As the nodes serve it.
+    pub(crate) fn of(id: String) -> Self {
+        Self { name: "cluster", id }
+    }
+}
+
+impl fmt::Display for ClusterLabel {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}=\"{}\"", self.name, self.id)
+    }
+}
+
 pub(crate) struct Prometheus {
-    pub(crate) url: String,
+    /// It may hold a password.
+    url: String,
     agent: Agent,
 }
 
@@ -84,6 +120,33 @@ impl Prometheus {
         }
     }
 
+    /// Its address, without a name and a password.
+    pub(crate) fn address(&self) -> String {
+        match (self.url.split_once("://"), self.url.rsplit_once('@')) {
+            (Some((scheme, _)), Some((_, place))) => format!("{scheme}://{place}"),
+            _ => self.url.clone(),
+        }
+    }
+
+    /// The address of its page of alerts. Debian's build has only the classic pages. This blocks.
+    pub(crate) fn alerts(&self) -> String {
+        let paths = ["alerts", "classic/alerts"];
+        let served = paths.into_iter().find(|path| self.agent.get(format!("{}/{path}", self.url)).call().is_ok());
+        format!("{}/{}", self.address(), served.unwrap_or(paths[0]))
+    }
+
+    /// The label under which it has this cluster's series, if it has any. This blocks.
+    pub(crate) fn label(&self, id: &str) -> anyhow::Result<Option<ClusterLabel>> {
+        // Prometheus renames a node's label if the operator has given the target one of the same name.
+        for name in ["cluster", "exported_cluster"] {
+            let label = ClusterLabel { name, id: id.into() };
+            if !self.query(&format!("potluck_cluster_majority{{{label}}}"), None)?[0].is_null() {
+                return Ok(Some(label));
+            }
+        }
+        Ok(None)
+    }
+
     /// Starts the one in the PATH on loopback, with its data beside its `configuration`. It ends with the group.
     pub(crate) async fn start(configuration: &Path) -> anyhow::Result<(Self, Group)> {
         let folder = configuration.with_file_name("");
@@ -91,7 +154,7 @@ impl Prometheus {
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
         let tried = tokio::time::timeout(START_DEADLINE, Command::new("prometheus").arg("--version").output()).await?;
         if tried.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            bail!("the graphs need Prometheus. Install it with '{}'", crate::os::prometheus_installer());
+            bail!("the graphs need Prometheus. {}", crate::os::how_to_install_prometheus());
         }
         let said = File::create(&log)?;
         let started = Group::start("prometheus".as_ref(), |command| {
@@ -112,11 +175,10 @@ impl Prometheus {
         Ok((prometheus, group))
     }
 
-    /// The series of a query, now or over a range of seconds since 1970. This blocks.
-    pub(crate) fn query(&self, query: &str, range: Option<Range<u64>>) -> anyhow::Result<Value> {
-        let path = if range.is_some() { "query_range" } else { "query" };
-        let times =
-            range.map(|Range { start, end }| [("start", start), ("end", end), ("step", (end - start) / POINTS)]);
+    /// The series of a query, now or over a period. This blocks.
+    pub(super) fn query(&self, query: &str, period: Option<Period>) -> anyhow::Result<Value> {
+        let path = if period.is_some() { "query_range" } else { "query" };
+        let times = period.map(|Period { start, end, step }| [("start", start), ("end", end), ("step", step)]);
         let times = times.into_iter().flatten().map(|(name, seconds)| (name, seconds.to_string()));
         let ask = || {
             let mut answer = self
@@ -127,6 +189,12 @@ impl Prometheus {
             let mut answer: Value = serde_json::from_slice(&answer.body_mut().read_to_vec()?)?;
             answer.pointer_mut("/data/result").map(Value::take).filter(Value::is_array).context("it has sent no series")
         };
-        ask().context("no Prometheus answers at that address")
+        ask().map_err(|error: anyhow::Error| match error.downcast_ref() {
+            Some(ureq::Error::StatusCode(401 | 403)) => anyhow!(
+                "{} wants a name and a password, or refuses these. Give them as http://NAME:PASSWORD@HOST:PORT",
+                self.address()
+            ),
+            _ => error.context(format!("no Prometheus answers at {}", self.address())),
+        })
     }
 }

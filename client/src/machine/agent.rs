@@ -137,7 +137,7 @@ impl OwnAgent {
 #[cfg(feature = "embedded")]
 impl OwnAgent {
     /// Ends its care for these vaults, and removes it if it has no other.
-    pub(super) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {
+    pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {
         let serves = |vault: &VaultFolder| matches!(potluck_gateway::Settings::read(vault), Ok(Some(_)));
         for vault in vaults {
             if serves(vault) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use potluck_proto::{durable, os};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::now_ms;
 use crate::human;
@@ -24,6 +25,12 @@ const CODE_MS: u64 = 300_000;
 
 /// How long an agent that renews itself may be without the lock, in milliseconds.
 const RENEWAL_MS: u64 = 15_000;
+
+/// How long a run waits for the one before it. A backup of few changes, such as follows an erasure, ends sooner.
+const TURN_PATIENCE: Duration = Duration::from_secs(120);
+
+/// The pause between two looks at whether that run has ended.
+const TURN_POLL: Duration = Duration::from_millis(200);
 
 /// The folder `.agent` beside a user's vaults.
 #[derive(Clone)]
@@ -148,8 +155,25 @@ impl AgentFolder {
 
     /// Becomes the one run that works for a vault, for as long as the file is open.
     pub(crate) fn turn(&self, vault: &VaultFolder) -> io::Result<File> {
-        let turn = self.open(&format!("work-{}", vault.name()))?;
+        let turn = self.open_turn(vault)?;
         turn.try_lock().map(|()| turn).map_err(io::Error::from)
+    }
+
+    /// Takes the [`turn`](Self::turn) as soon as the run that has it ends, or fails after [`TURN_PATIENCE`].
+    pub(crate) async fn next_turn(&self, vault: &VaultFolder) -> io::Result<File> {
+        let turn = self.open_turn(vault)?;
+        let deadline = Instant::now() + TURN_PATIENCE;
+        loop {
+            match turn.try_lock() {
+                Ok(()) => return Ok(turn),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => tokio::time::sleep(TURN_POLL).await,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    fn open_turn(&self, vault: &VaultFolder) -> io::Result<File> {
+        self.open(&format!("work-{}", vault.name()))
     }
 
     /// Asks for a backup now.

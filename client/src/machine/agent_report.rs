@@ -36,7 +36,7 @@ pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }:
         "partial": plan.is_partial, "bytes": tally.bytes, "files": tally.files, "put_aside": tally.put_aside,
         "aside": plan.places.aside.to_string_lossy(), "left_out": tally.left_out, "reasons": tally.reasons,
         "waits": recovery.waits(), "provisional": recovery.is_provisional(), "ended_ms": ended_ms,
-        "awaits_last_backup": recovery.awaits_last_backup(),
+        "messages": plan.messages(), "awaits_last_backup": recovery.awaits_last_backup(),
     })
 }
 

@@ -12,26 +12,26 @@ fn switch(data: &Path) -> PathBuf {
 }
 
 /// Whether a container has offered to run the node in `data`.
-pub(super) fn keeps(data: &Path) -> bool {
+pub(crate) fn keeps(data: &Path) -> bool {
     data.with_added_extension("kept").exists()
 }
 
 /// The folder of such a node, if the image names one.
-pub(super) fn offered() -> Option<PathBuf> {
+pub(crate) fn offered() -> Option<PathBuf> {
     std::env::var_os("POTLUCK_DATA").map(PathBuf::from).filter(|data| keeps(data))
 }
 
 /// Whether this is the agent's container. The node must then run in the other one.
-pub(super) fn is_for_agent() -> bool {
+pub(crate) fn is_for_agent() -> bool {
     let is_image = std::env::current_exe().is_ok_and(|program| program.with_file_name("keep-node").exists());
     is_image && std::env::var_os("POTLUCK_PAGE").is_some()
 }
 
-pub(super) fn start(data: &Path) -> io::Result<()> {
+pub(crate) fn start(data: &Path) -> io::Result<()> {
     durable::replace(&switch(data), b"")
 }
 
-pub(super) fn stop(data: &Path) -> io::Result<()> {
+pub(crate) fn stop(data: &Path) -> io::Result<()> {
     std::fs::remove_file(switch(data)).or_else(|error| if switch(data).exists() { Err(error) } else { Ok(()) })?;
     if data.exists() { durable::sync_name(&switch(data)) } else { Ok(()) }
 }

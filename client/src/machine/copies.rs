@@ -6,13 +6,14 @@ use std::time::Duration;
 use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::disks::{MountedDisks, ask_within};
+use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::error::{MachineError, step};
+use super::error::{MachineError, step, step_with};
 use crate::human;
 use crate::session::home::expanded;
 use crate::session::{Copies, KeptCopy, VaultFolder};
@@ -36,7 +37,7 @@ pub(crate) struct OfferedDisk {
 
 /// The places of what a copy should outlive: this computer's keys, and the folders of its nightly backup.
 fn originals(vault: &VaultFolder) -> Vec<PathBuf> {
-    let folders = Profile::nightly(vault).and_then(|profile| profile.paths("paths")).unwrap_or_default();
+    let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
     let resolved = |path: PathBuf| ask_within(&path, RESOLVE_DEADLINE, real_path).and_then(Result::ok).unwrap_or(path);
     folders.into_iter().chain([vault.path().into()]).map(resolved).collect()
 }
@@ -76,14 +77,17 @@ pub(crate) fn choose(
         Err(why @ CopyError::Absent(_))
             if Copies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
         {
-            let text = format!("{why} To begin a new copy there, first run 'potluck copy --forget {name}'");
-            return Err(step(text)(why));
+            let text = format!(
+                "{why} To begin a new copy there, first run 'potluck copy --forget {}'",
+                human::shell_word(path)
+            );
+            return Err(step_with(Message::new("To begin a new copy there, first stop the earlier one.", text))(why));
         }
         Err(CopyError::Absent(_)) if !path.parent().is_some_and(Path::is_dir) => {
             let text = format!("the folder above {name} is not there: is its disk plugged in?");
-            return Err(std::io::Error::new(std::io::ErrorKind::NotFound, text).into());
+            return Err(step(&text)(std::io::Error::new(std::io::ErrorKind::NotFound, text.clone())));
         }
-        _ => CopyFolder::begin(path, id).map_err(|why| step(why.to_string())(why))?,
+        _ => CopyFolder::begin(path, id).map_err(|why| step_with(Message::folded(why.to_string()))(why))?,
     };
     Copies::choose(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
     Ok(copy)
@@ -116,13 +120,15 @@ pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     all.into_keys().collect()
 }
 
-fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64) -> String {
+/// How a copy stands. It `quotes` the cause of a failure, or does not.
+fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, quotes: bool) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
     };
     let advice = match &kept.failure {
-        Some(why) => format!(". The last try failed: {why}"),
+        Some(why) if quotes => format!(". The last try failed: {why}"),
+        Some(_) => ". The last try failed".into(),
         None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
         None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
         None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < KeptCopy::OLD_MS) => {
@@ -131,7 +137,8 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64) -> String {
         None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
         None => String::new(),
     };
-    let others = kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms)));
+    let others =
+        kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms, quotes)));
     kept.updated_ms.map_or("not complete yet".into(), age) + &advice + &String::from_iter(others)
 }
 
@@ -139,7 +146,7 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64) -> String {
 pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
     let backup_ms = backup_ms.max(Journal::read(vault).succeeded_ms);
     let line = |(path, kept): (&PathBuf, _)| {
-        format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms).as_bytes()))
+        format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms, true).as_bytes()))
     };
     Copies::of(vault).all.iter().map(line).collect()
 }
@@ -151,7 +158,8 @@ pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
         json!({
             "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
             "lost": kept.lost,
-            "text": text(kept, backup_ms, now_ms),
+            "text": text(kept, backup_ms, now_ms, true),
+            "plain": text(kept, backup_ms, now_ms, false),
         })
     };
     Copies::of(vault).all.iter().map(object).collect()

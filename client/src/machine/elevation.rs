@@ -1,13 +1,14 @@
 //! Gets an administrator's rights from the desktop, for a set-up that has no terminal for sudo's question.
 //!
-//! The desktop asks once: a process of this program stays root, and runs the node's commands until its caller ends.
+//! The desktop asks once: a process of this program stays root, and runs the node's requests until its caller ends.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use potluck_engine::disks::MountedDisks;
+use potluck_node::control::{self, Request};
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +17,14 @@ use super::os::service_data;
 
 use crate::machine::FOR_PAGE;
 
-/// All that the helper runs, with the service's folder and the tops of disks alone.
-const NODE_VERBS: &str = "about init join set status meet invite vaults delegate doctor show-key lock-key \
-                          restore-key confirm lost evict scheme disks leave";
+/// The command that carries a request to the node out.
+pub(super) const CALL: [&str; 2] = ["service", "call"];
 
 /// The helper ends after so long without a request. The desktop then asks again.
 const IDLE: Duration = Duration::from_secs(900);
+
+/// Most bytes of a request.
+const REQUEST_LIMIT: u64 = 1 << 20;
 
 /// How a process has ended.
 #[derive(Serialize, Deserialize)]
@@ -33,9 +36,9 @@ pub(crate) struct Ended {
 
 static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
 
-/// Runs a program to its end, with this standard input.
+/// Runs a program to its end, with this standard input. The caller says where its standard error goes.
 pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     // A child that ends without reading says why.
     let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
     let done = child.wait_with_output()?;
@@ -73,20 +76,25 @@ fn start() -> io::Result<(Child, BufReader<ChildStdout>)> {
     Ok((helper, replies))
 }
 
-fn is_allowed(words: &[String]) -> bool {
-    let flags = ["--data", "--disk", "--config", "--add", "--drop"];
-    let names_folder = |word: &&String| flags.iter().any(|flag| word.starts_with(flag));
-    let names_disk = |word: &&String| {
-        let disk = word.strip_prefix("--disk=").or(word.strip_prefix("--add="));
-        disk.is_some_and(|disk| MountedDisks::now().for_storage().contains(&disk.into()))
-    };
-    let folders = words.iter().filter(names_folder).filter(|word| !names_disk(word)).count();
-    let has_services = words.windows(2).any(|pair| pair[0] == "--data" && Path::new(&pair[1]) == service_data());
+/// The helper runs only the service's own steps and requests, with the service's folder and the tops of `disks` alone.
+fn is_allowed(words: &[String], input: &str, disks: &[PathBuf]) -> bool {
     match &Vec::from_iter(words.iter().map(String::as_str))[..] {
-        ["service", "prepare" | "start" | "remove", ..] => folders == 0,
-        ["node", verb, ..] => NODE_VERBS.split(' ').any(|known| known == *verb) && folders == 1 && has_services,
+        ["service", "prepare", flags @ ..] => {
+            flags.iter().all(|flag| flag.strip_prefix("--disk=").is_some_and(|disk| disks.contains(&disk.into())))
+        }
+        ["service", "start" | "remove", ..] => true,
+        ["service", "call", "--data", data] if Path::new(data) == service_data() => {
+            serde_json::from_str(input).is_ok_and(|it: Request| it.folders().iter().all(|disk| disks.contains(disk)))
+        }
         _ => false,
     }
+}
+
+/// The other side of a call: it reads one request, and writes its outcome.
+pub(crate) async fn answer(data: &Path, request: impl Read, mut reply: impl Write) -> io::Result<()> {
+    let outcome = control::answer(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?).await;
+    serde_json::to_writer(&mut reply, &outcome)?;
+    reply.flush()
 }
 
 /// The helper's side: it answers each line of `requests` with one line.
@@ -95,13 +103,41 @@ pub(crate) fn help(requests: impl Read + Send + 'static, mut replies: impl Write
     std::thread::spawn(move || BufReader::new(requests).lines().try_for_each(|line| sender.send(line)));
     while let Ok(request) = lines.recv_timeout(IDLE) {
         let (words, input): (Vec<String>, String) = serde_json::from_str(&request?)?;
-        if !is_allowed(&words) {
+        if !is_allowed(&words, &input, &MountedDisks::now().for_storage()) {
             return Err(io::Error::other("only the commands of the node's service run as root"));
         }
         // The user can replace the program's file, but not the running program.
-        let ended = run(Command::new("/proc/self/exe").args(words), &input)?;
+        let ended = run(Command::new("/proc/self/exe").args(words).stderr(Stdio::piped()), &input)?;
         writeln!(replies, "{}", serde_json::to_string(&ended)?)?;
         replies.flush()?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_gets_no_folder_but_the_services_and_the_tops_of_disks() {
+        let allows = |line: &str, request: &str| {
+            let words = line.split(' ').map(|word| word.replace("DATA", &service_data().to_string_lossy()));
+            is_allowed(&Vec::from_iter(words), request, &["/mnt/usb".into()])
+        };
+        let add = |disk: &str| {
+            serde_json::to_string(&Request::AddDisks { disks: vec![disk.into()], moves: false, dry_run: false })
+                .unwrap()
+        };
+        assert!(allows("service call --data DATA", &add("/mnt/usb")) && allows("service prepare --disk=/mnt/usb", ""));
+        for (line, request) in [
+            ("service call --data DATA", &add("/etc")[..]),
+            ("service call --data /etc", "\"Ping\""),
+            ("service call --data DATA", r#"{"Set":{"settings":[["Config","/etc/shadow"]]}}"#),
+            ("service prepare --disk /etc", ""),
+            ("service helper", ""),
+            ("node fsck --data DATA", ""),
+        ] {
+            assert!(!allows(line, request), "{line} {request}");
+        }
+    }
 }

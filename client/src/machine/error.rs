@@ -6,6 +6,7 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
 
 use crate::session::{HomeError, SessionError};
@@ -22,19 +23,23 @@ pub(crate) enum MachineError {
     Io(#[from] io::Error),
     /// A step has failed for a cause outside this module.
     #[error("{0}")]
-    Step(String, #[source] Cause),
+    Step(Message, #[source] Cause),
     /// Another process has failed with these words.
     #[error("{0}")]
     Process(String),
+    /// The node has not carried a request out.
+    #[cfg(feature = "embedded")]
+    #[error(transparent)]
+    Node(#[from] potluck_node::control::ControlError),
     /// An answer or a wish cannot be taken.
     #[error("{0}")]
-    Refused(String),
+    Refused(Message),
     /// A token or the words cannot be read.
     #[error("{0}")]
-    Garbled(String),
+    Garbled(Message),
     /// No address has led to the cluster.
     #[error("{0}")]
-    Unreached(String),
+    Unreached(Message),
     #[error("the words alone do not say where your club is")]
     NoAddress,
     /// It has a line for each computer with backups.
@@ -160,16 +165,21 @@ impl From<HomeError> for MachineError {
     }
 }
 
-/// Puts `what` has failed before an error.
-pub(super) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
-    move |cause| MachineError::Step(what.into(), cause.into())
+/// Puts `what` has failed before an error. The page shows it too, so it names no command.
+pub(crate) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
+    step_with(Message::plain(what.into()))
+}
+
+/// The same with other words for each front end.
+pub(crate) fn step_with<E: Into<Cause>>(what: Message) -> impl FnOnce(E) -> MachineError {
+    move |cause| MachineError::Step(what, cause.into())
 }
 
 /// Puts the file's path before an error.
-pub(super) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
-    step(human::path(path))
+pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
+    step_with(Message::new(format!("Potluck cannot use {}.", human::path(path)), human::path(path)))
 }
 
-pub(super) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+pub(crate) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
     step(format!("cannot write {}", human::path(path)))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
+use potluck_engine::message::Message;
 use potluck_proto::human::Address;
 use potluck_proto::member::Fate;
 use zeroize::Zeroizing;
@@ -42,7 +43,7 @@ pub(crate) enum Notice<'a> {
     /// Another process has succeeded, with these lines of warnings.
     Warnings(&'a str),
     /// The vault's state may not be the newest.
-    Doubt(String),
+    Doubt(Message),
     /// Friends will look for a founder at this place.
     Door(&'a Address),
     /// A link leads out of the folders that are kept, and nobody could be asked.
@@ -83,7 +84,7 @@ pub(crate) enum Notice<'a> {
     CutOff { data: &'a Path },
     /// Without the machines with these labels, a new vault lacks its first quorum.
     TooFew(Vec<String>),
-    /// The node has looked for a member at a given address, and says this.
+    /// The node has looked for a member at a given address, and has found the one with this label.
     Met(Result<String, MachineError>),
     /// The inviter was told that this is a vault's new machine. The former one with this label counts as lost.
     CameBack(Result<Option<String>, SessionError>),
@@ -129,7 +130,7 @@ pub(crate) enum Occasion {
 
 impl Host<'_> {
     /// The vault that is meant.
-    pub(super) fn folder(&self) -> Result<VaultFolder, SessionError> {
+    pub(crate) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault)?)
     }
 
@@ -143,24 +144,24 @@ impl Host<'_> {
         }
     }
 
-    pub(super) fn has_vault(&self) -> bool {
+    pub(crate) fn has_vault(&self) -> bool {
         self.folder().is_ok()
     }
 
-    pub(super) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
+    pub(crate) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
         let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
         let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
         self.listener.tell(Notice::Opened(&session));
         self.unlock(&session).map(|()| session)
     }
 
-    pub(super) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
+    pub(crate) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
         self.words.get().cloned().map_or(Ok(()), |words| session.unlock(words))
     }
 }
 
 /// Under sudo the vault would become root's.
-pub(super) fn refuse_sudo() -> Result<(), MachineError> {
+pub(crate) fn refuse_sudo() -> Result<(), MachineError> {
     match std::env::var("SUDO_USER") {
         Ok(user) if user != "root" && crate::os::is_root() => Err(MachineError::UnderSudo),
         _ => Ok(()),

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use potluck_engine::agent::Settings;
 use potluck_engine::recovery::{Recovery, ShutOut};
-use potluck_node::cli::About;
+use potluck_node::control::{About, Admits, Decision, InviteTerms, Request, Setting};
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::{durable, os};
@@ -48,8 +48,8 @@ pub(crate) struct JoinOptions {
     pub(crate) disks: Vec<PathBuf>,
     /// All shards move to those disks.
     pub(crate) moves: bool,
-    /// Further settings of the node, by the names of its flags.
-    pub(crate) settings: Vec<(&'static str, String)>,
+    /// Further settings of the node.
+    pub(crate) settings: Vec<(Setting, String)>,
     /// What is backed up every night. With none, the nightly backup ends.
     pub(crate) folders: Vec<PathBuf>,
     /// The hour and minute of that backup. Default: as before.
@@ -110,13 +110,15 @@ pub(crate) struct Join<'a> {
     admission: Admission,
     pub(crate) node: OwnNode<'a>,
     about: Option<About>,
+    /// The bytes that the node holds, if it answers.
+    pub(crate) held_bytes: Option<u64>,
     /// It need not be set up.
     pub(crate) vault: VaultFolder,
     nightly: Nightly,
     lacks_device: bool,
     no_service: bool,
     /// The machine that has joined with the vault still counts, even if it is off now.
-    pub(super) is_further_machine: bool,
+    pub(crate) is_further_machine: bool,
 }
 
 impl<'a> Join<'a> {
@@ -129,7 +131,9 @@ impl<'a> Join<'a> {
     ) -> Result<Self, MachineError> {
         refuse_sudo()?;
         let node = OwnNode::choose(host, data, no_service)?;
-        let about = node.about()?;
+        let facts = node.facts(false)?;
+        let held_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
+        let about = facts.map(|facts| facts.about);
         let vault = host.chosen_vault()?;
         // A node whose folder is gone must not pass for a computer that gives no space.
         let may_lack_node = vault.is_set_up() && !node.is_meant && node.missing_folder().is_none();
@@ -140,6 +144,7 @@ impl<'a> Join<'a> {
             admission,
             node,
             about,
+            held_bytes,
             lacks_device: !vault.backs_up_itself()? && nightly.lacks_device(&vault)?,
             no_service,
             is_further_machine: false,
@@ -148,7 +153,7 @@ impl<'a> Join<'a> {
         })
     }
 
-    pub(super) fn host(&self) -> Host<'a> {
+    pub(crate) fn host(&self) -> Host<'a> {
         self.host
     }
 
@@ -158,7 +163,7 @@ impl<'a> Join<'a> {
     }
 
     /// Whether it has a node, or the right to one.
-    pub(super) fn may_have_node(&self) -> bool {
+    pub(crate) fn may_have_node(&self) -> bool {
         self.about.is_some() || !matches!(self.admission, Admission::Known)
     }
 
@@ -306,7 +311,7 @@ impl<'a> Join<'a> {
     }
 
     /// Gives a computer that is set up a node, in place of its member's lost one.
-    pub(super) async fn add_node(&self, options: &JoinOptions) -> Result<Option<About>, MachineError> {
+    pub(crate) async fn add_node(&self, options: &JoinOptions) -> Result<Option<About>, MachineError> {
         let about = self.start_node(options);
         // An empty folder would pass for a node whose disk is missing.
         if about.is_err() && self.node.data().exists() && matches!(self.node.about(), Ok(None)) {
@@ -375,34 +380,36 @@ impl<'a> Join<'a> {
         if self.about.is_none() && container::is_for_agent() && !self.node.is_contained() && !self.no_service {
             return Err(MachineError::NoContainer);
         }
-        let given = settings.iter().map(|(flag, value)| format!("--{flag}={value}"));
-        let flags: Vec<String> = given.chain([format!("--capacity={space}")]).collect();
-        let named = self.host.environment.node.iter().flat_map(NodeAddress::places);
-        let mut doors: Vec<String> = named.map(ToString::to_string).collect();
+        let is_same = settings.is_empty() && disks.is_empty();
+        let settings = [&settings[..], &[(Setting::Capacity, space.to_string())]].concat();
+        let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
         self.node.prepare(disks)?;
         // A token works only once.
         self.node.add_disks(disks, *moves, true)?;
+        let mut runs_so = false;
         match (&self.about, &self.admission) {
             (Some(about), admission) => {
                 // A member is given a token once more when it has lost the others.
                 if let Admission::Invited(token) = admission
                     && about.members.is_none_or(|(up, all)| up < all)
                 {
-                    doors.extend(token.doors.iter().map(ToString::to_string));
+                    doors.extend(token.doors.iter().cloned());
                 }
-                self.node.run("set", &flags, "")?
+                if is_same && about.members.is_some() {
+                    runs_so = about.capacity == Some(space.0) || self.node.resize(space.0)?;
+                } else {
+                    self.node.call(&Request::Set { settings })?;
+                }
             }
             (None, Admission::Invited(token)) => {
                 self.host.listener.tell(Notice::Joining);
-                let words = ["-".into()].into_iter().chain(flags).chain(doors.iter().map(|it| format!("--node={it}")));
-                self.node.run("join", &Vec::from_iter(words), &token.to_string())?
+                let doors = doors.iter().map(Address::to_string).collect();
+                self.node.call(&Request::Join { token: token.to_string(), doors, settings })?;
             }
-            (None, _) => self.node.run("init", &flags, "")?,
-        };
+            (None, _) => _ = self.node.call(&Request::Found { settings })?,
+        }
         self.node.add_disks(disks, *moves, false)?;
-        let is_same = settings.is_empty() && disks.is_empty();
-        let runs_so = |about: &About| is_same && about.capacity == Some(space.0) && about.members.is_some();
-        let about = self.node.start(!self.about.as_ref().is_some_and(runs_so), &doors)?;
+        let about = self.node.start(!runs_so, &doors)?;
         if self.about.is_some() && !disks.is_empty() {
             self.host.listener.tell(Notice::DiskAdded { moves: *moves });
         }
@@ -418,7 +425,12 @@ impl<'a> Join<'a> {
 
     /// Lets the running node tell the others that it is at this place.
     pub(crate) fn advertise(&self, place: &Address) -> Result<About, MachineError> {
-        self.node.run("set", &[format!("--advertise={place}")], "")?;
+        self.change_setting(Setting::Advertise, &place.to_string())
+    }
+
+    /// Saves one setting of the node, and restarts it.
+    pub(crate) fn change_setting(&self, setting: Setting, value: &str) -> Result<About, MachineError> {
+        self.node.call(&Request::Set { settings: vec![(setting, value.into())] })?;
         self.node.start(true, &[])
     }
 
@@ -441,7 +453,8 @@ impl<'a> Join<'a> {
         if about.governs
             && about.known_members().is_some_and(|table| table.has_shares() && table.owner(&vault).is_none())
         {
-            self.node.run("vaults assign", &[vault.to_string(), about.node.clone()], "")?;
+            let node = about.node.parse().map_err(step("the node's answer cannot be read"))?;
+            self.node.call(&Request::Decide { decisions: vec![Decision::Assign(vault, node)], key: None })?;
         }
         Ok(())
     }
@@ -486,7 +499,10 @@ impl<'a> Join<'a> {
         }
         let token = match &self.admission {
             Admission::Invited(token) => Invitation::Short(token.clone()),
-            _ => self.node.run("invite", &["--vault".into()], "")?.parse().map_err(step(UNMADE))?,
+            _ => {
+                let terms = InviteTerms::usual(Admits::Vault);
+                self.node.invite(terms)?.token.parse().map_err(step(UNMADE))?
+            }
         };
         let made = Session::create(self.host.environment, self.vault.clone(), token, protection(passphrase), None);
         let made = waiting(self.host.observer, "nodes to admit the vault and to take its first state", made).await;
@@ -499,12 +515,12 @@ impl<'a> Join<'a> {
     }
 }
 
-pub(super) fn note_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) fn note_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
     let file = vault.path().join(SHEET_SHOWN);
     durable::replace(&file, b"").map_err(unwritten(&file))
 }
 
-pub(super) fn protection(passphrase: &Passphrase) -> Protection<'_> {
+pub(crate) fn protection(passphrase: &Passphrase) -> Protection<'_> {
     passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT))
 }
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use potluck_engine::nightly::{News, Profile, Record, Settings};
+use potluck_engine::nightly::{News, Profile, ProfileError, Record, Settings};
 use potluck_proto::human::ByteSize;
 use toml::Table;
 
@@ -21,7 +21,7 @@ use crate::session::{Session, SessionError, Speed, VaultFolder};
 use crate::tasks::waiting;
 use crate::vault::keyfile::Protection;
 
-pub(super) struct Nightly {
+pub(crate) struct Nightly {
     profile: PathBuf,
     /// The home of the nightly device.
     home: PathBuf,
@@ -30,15 +30,27 @@ pub(super) struct Nightly {
     device: VaultFolder,
     vault: VaultFolder,
     /// Its former devices that are not revoked yet.
-    pub(super) retiring: Retiring,
+    pub(crate) retiring: Retiring,
 }
 
 fn systemctl(words: &[&str]) -> Result<(), MachineError> {
     service::run(job::systemctl().args(words), "")
 }
 
+fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
+    profile.set_paths("paths", folders)?;
+    // A folder that the member has named is kept, also inside a cache.
+    let holds_folder = |path: &PathBuf| folders.iter().any(|kept| kept.starts_with(path));
+    let mut unwanted = [&crate::os::caches(), secrets].concat();
+    let mut excluded = profile.paths("exclude-path")?;
+    excluded.retain(|path| !(unwanted.contains(path) && holds_folder(path)));
+    profile.set_paths("exclude-path", &excluded)?;
+    unwanted.retain(|path| secrets.contains(path) || !holds_folder(path));
+    profile.leave_out(&unwanted, folders)
+}
+
 impl Nightly {
-    pub(super) fn of(vault: &VaultFolder) -> Result<Self, MachineError> {
+    pub(crate) fn of(vault: &VaultFolder) -> Result<Self, MachineError> {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
@@ -49,11 +61,11 @@ impl Nightly {
         Ok(Self { profile, home, name, device, vault: vault.clone(), retiring: Retiring::of(vault) })
     }
 
-    pub(super) fn profile(&self) -> PathBuf {
+    pub(crate) fn profile(&self) -> PathBuf {
         self.profile.clone()
     }
 
-    pub(super) fn has_device(&self) -> bool {
+    pub(crate) fn has_device(&self) -> bool {
         self.device.is_set_up()
     }
 
@@ -63,13 +75,13 @@ impl Nightly {
     }
 
     /// Whether it has ever made a backup.
-    pub(super) fn has_run(&self) -> bool {
+    pub(crate) fn has_run(&self) -> bool {
         let records = [&self.vault, &self.device].into_iter().flat_map(Record::all).flatten();
         records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
     }
 
     /// Writes a profile with these keys and folders, in place of one that has never run.
-    pub(super) fn begin_with(&self, keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
+    pub(crate) fn begin_with(&self, keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
         let mut profile = Profile::new(&self.vault, keys)?;
         profile.set_paths("paths", folders)?;
         Ok(profile.save()?)
@@ -106,7 +118,12 @@ impl Nightly {
     }
 
     /// The folders that are kept now; `None` if that was never asked.
-    pub(super) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+    pub(crate) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+        Ok(self.read()?.map(|profile| profile.folders()).transpose()?)
+    }
+
+    /// The same, but it refuses a profile with several backups, which must not be replaced.
+    pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         Ok(self.read()?.map(|profile| profile.paths("paths")).transpose()?)
     }
 
@@ -142,25 +159,20 @@ impl Nightly {
     }
 
     /// The time of the timer that an earlier version has installed.
-    pub(super) fn time(&self) -> Option<(u8, u8)> {
+    pub(crate) fn time(&self) -> Option<(u8, u8)> {
         let [_, (timer, _)] = self.job().units().ok()?;
         let text = fs::read_to_string(timer).ok()?;
         time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
     }
 
     /// Writes the profile. Its folders are also the default of the next `join`. The caches and the `secrets` inside
-    /// them are left out, because this device reads its snapshots without a passphrase.
-    pub(super) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
+    /// them are left out, because this device reads its snapshots without a passphrase. A profile with several backups
+    /// keeps its folders: the set-up has refused others.
+    pub(crate) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
         let mut profile = Profile::nightly(&self.vault)?;
-        profile.set_paths("paths", folders)?;
-        // A folder that the member has named is kept, also inside a cache.
-        let holds_folder = |path: &PathBuf| folders.iter().any(|kept| kept.starts_with(path));
-        let mut unwanted = [&crate::os::caches(), secrets].concat();
-        let mut excluded = profile.paths("exclude-path")?;
-        excluded.retain(|path| !(unwanted.contains(path) && holds_folder(path)));
-        profile.set_paths("exclude-path", &excluded)?;
-        unwanted.retain(|path| secrets.contains(path) || !holds_folder(path));
-        profile.leave_out(&unwanted, folders)?;
+        if !profile.is_changed_by_hand() {
+            set_folders(&mut profile, folders, secrets)?;
+        }
         for (key, limit) in [("limit-upload", speed.upload), ("limit-download", speed.download)] {
             if let Some(limit) = limit {
                 profile.set_option(key, &ByteSize(limit).to_string())?;
@@ -170,7 +182,7 @@ impl Nightly {
     }
 
     /// Removes the timer, if there is one.
-    pub(super) fn stop(&self) -> Result<(), MachineError> {
+    pub(crate) fn stop(&self) -> Result<(), MachineError> {
         let units = self.job().units()?.map(|(path, _)| path);
         if units.iter().any(|path| path.exists()) {
             // Without a manager nothing runs, and without its files the timer cannot start again.
@@ -190,13 +202,13 @@ impl Nightly {
     }
 
     /// Whether ending the nightly backup means revoking a device.
-    pub(super) fn has_device_to_revoke(&self) -> bool {
+    pub(crate) fn has_device_to_revoke(&self) -> bool {
         self.has_device() || self.retiring.is_any()
     }
 
     /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
     /// default of a later `join`.
-    pub(super) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
         if self.may_have_foreign_job() {
             host.listener.tell(Notice::ForeignScheduler);
         }

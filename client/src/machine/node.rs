@@ -1,20 +1,22 @@
 //! This machine's node: a system service, a container, or a background process of the user.
 //!
 //! The service has a user of its own, so that the program which faces the network cannot read the vault's keys. So all
-//! work on a node is done by `potluck node` in another process, through sudo where the folder demands it.
+//! work on a node is a typed request to another process, through sudo where the folder demands it.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use potluck_node::cli::About;
+use potluck_engine::message::Message;
+use potluck_node::control::{About, ControlError, InviteTerms, Invited, NodeFacts, Reply, Request};
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::shelves;
 use potluck_proto::club::Consequences;
-use potluck_proto::human::{ByteSize, Span};
-use potluck_proto::text::same_name;
+use potluck_proto::human::Address;
+use potluck_proto::text::phrase;
 use potluck_proto::{durable, os};
+use zeroize::Zeroizing;
 
 use super::OWN_NODE as OWN;
 use super::container;
@@ -39,7 +41,7 @@ pub(crate) struct OwnNode<'a> {
     /// The folder of the vaults.
     home: PathBuf,
     /// The folder was named, or `join` has set it up. Otherwise a node in it may be somebody else's.
-    pub(super) is_meant: bool,
+    pub(crate) is_meant: bool,
     listener: &'a dyn Listener,
 }
 
@@ -73,13 +75,9 @@ pub(crate) fn needs_sudo(data: &Path) -> bool {
     data == service_data() && service::USES_SUDO && !is_root()
 }
 
-/// The terms of an invite for a node and a vault.
-pub(crate) struct InviteOptions<'a> {
-    pub(crate) zone: Option<&'a str>,
-    pub(crate) quota: Option<ByteSize>,
-    pub(crate) valid_for: Span,
-    /// The machine in whose place the friend's joins.
-    pub(crate) replace: Option<&'a str>,
+/// The error for a reply that does not fit its request. Both come from one program.
+pub(crate) fn unexpected<T>() -> Result<T, MachineError> {
+    Err(MachineError::Process("the node's answer does not fit the question".into()))
 }
 
 impl<'a> OwnNode<'a> {
@@ -96,7 +94,7 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Like [`OwnNode::find`], but a new node is a service only if that is wanted and possible.
-    pub(super) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
+    pub(crate) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
         let (known, found) = (Self::find(host, None)?, Self::find(host, named)?);
         if known.is_meant && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
@@ -127,13 +125,13 @@ impl<'a> OwnNode<'a> {
     }
 
     /// The program that the agent's service should call. The service's copy stays when a download is deleted.
-    pub(super) fn program(&self) -> Result<PathBuf, MachineError> {
+    pub(crate) fn program(&self) -> Result<PathBuf, MachineError> {
         let copy = service::copy().filter(|copy| self.is_service() && copy.exists());
         copy.map_or_else(program, Ok)
     }
 
     /// Free bytes on the `disks`, or without any on the node's own.
-    pub(super) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
+    pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
         let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
         Ok(shelves::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
@@ -149,94 +147,92 @@ impl<'a> OwnNode<'a> {
         Ok(sudo)
     }
 
-    fn command(&self, verb: &str) -> Result<Command, MachineError> {
+    /// This program, with the rights that the node's folder demands.
+    fn command(&self, words: [&str; 2]) -> Result<Command, MachineError> {
         let is_closed = service::USES_SUDO && !may_write(&self.data);
         let mut command = Self::own_command(self.is_service() && is_closed)?;
-        command.arg("node").args(verb.split(' ')).arg("--data").arg(&self.data);
+        command.args(words).arg("--data").arg(&self.data);
         Ok(command)
     }
 
-    /// Runs `potluck node VERB` with this standard input, and returns its output. Its warnings are passed on.
-    pub(crate) fn run(&self, verb: &str, flags: &[String], input: &str) -> Result<String, MachineError> {
-        self.output(self.command(verb)?.args(flags), input)
+    /// Has another process carry a request out. Its warnings are passed on.
+    pub(crate) fn call(&self, request: &Request) -> Result<Reply, MachineError> {
+        self.call_with(request, Stdio::piped())
+    }
+
+    /// The same, with the `progress` going there instead.
+    pub(crate) fn call_with(&self, request: &Request, progress: Stdio) -> Result<Reply, MachineError> {
+        let input = Zeroizing::new(serde_json::to_string(request).map_err(step("the request cannot be written"))?);
+        let Ended { out, err, .. } = self.ended(self.command(elevation::CALL)?.stderr(progress), &input)?;
+        let out = Zeroizing::new(out);
+        // Without an answer, sudo or the system has said why.
+        let answer: Result<Reply, ControlError> =
+            serde_json::from_str(&out).map_err(|_| MachineError::Process(err.trim().into()))?;
+        self.listener.tell(Notice::Warnings(&err));
+        Ok(answer?)
     }
 
     /// The node; `None` if there is none.
     pub(crate) fn about(&self) -> Result<Option<About>, MachineError> {
+        Ok(self.facts(false)?.map(|facts| facts.about))
+    }
+
+    /// The same with the bytes that it holds, perhaps after a `wait` for a node that has just started.
+    pub(crate) fn facts(&self, wait: bool) -> Result<Option<NodeFacts>, MachineError> {
         if !self.data.exists() {
             return Ok(None);
         }
-        self.ask_about(&[])
+        let Reply::Facts(facts) = self.call(&Request::About { wait })? else { return unexpected() };
+        Ok(facts.map(|facts| *facts))
     }
 
-    fn ask_about(&self, flags: &[String]) -> Result<Option<About>, MachineError> {
-        serde_json::from_str(&self.run("about", flags, "")?).map_err(step("the node's answer cannot be read"))
+    /// The node, which must run.
+    pub(crate) fn running(&self) -> Result<About, MachineError> {
+        let about = self.about()?.ok_or(MachineError::NoNode)?;
+        about.members.ok_or(MachineError::Stopped).map(|_| about)
     }
 
     /// What would follow if the running node gave so many bytes, or left with 0. A failure is only a notice.
-    pub(crate) fn foresee(&self, giving: u64) -> Option<Consequences> {
-        let read = |text: String| serde_json::from_str(&text).map_err(step("the node's answer cannot be read"));
-        let foreseen = self.run("about", &[format!("--giving={giving}")], "").and_then(read);
-        foreseen
-            .map_err(|why| self.listener.tell(Notice::Doubt(format!("the consequences cannot be shown: {why}"))))
-            .ok()
-    }
-
-    /// Makes a token that admits a friend's node and vault.
-    pub(crate) fn invite(&self, options: &InviteOptions<'_>) -> Result<String, MachineError> {
-        let mut flags = vec!["--both".into(), format!("--valid-for={}", options.valid_for)];
-        flags.extend(options.zone.map(|zone| format!("--zone={zone}")));
-        flags.extend(options.quota.map(|quota| format!("--quota={quota}")));
-        flags.extend(options.replace.map(|machine| format!("--replace={machine}")));
-        self.invites(&flags)
-    }
-
-    /// What `potluck node invite` prints with these flags.
-    pub(crate) fn invites(&self, flags: &[String]) -> Result<String, MachineError> {
-        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
-        Ok(self.run("invite", flags, "")?.trim().into())
-    }
-
-    /// The absent members that have this name or zone, each with its id and label.
-    pub(crate) fn absent_namesakes(&self, name: &str) -> Result<Vec<(String, String)>, MachineError> {
-        let Some(about) = self.about()? else { return Ok(Vec::new()) };
-        let Some(table) = about.known_members() else { return Ok(Vec::new()) };
-        let mut labels = table.labels();
-        labels.retain(|node, _| {
-            let mut names = table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.name(node));
-            names.any(|known| same_name(known, name)) && about.absent.contains(&node.to_string())
-        });
-        Ok(labels.into_iter().map(|(node, label)| (node.short(), label)).collect())
-    }
-
-    /// Makes a member the founder's `deputy` by the cluster's `key`, if one is named, and tests how the node is
-    /// reached. Returns JSON.
-    pub(crate) fn examine(&self, deputy: Option<&str>, key: &str) -> Result<String, MachineError> {
-        self.about()?.ok_or(MachineError::NoNode)?.members.ok_or(MachineError::Stopped)?;
-        deputy.map(|deputy| self.run("delegate", &["--".into(), deputy.into()], key)).transpose()?;
-        // Its exit code says only whether the node is reached.
-        let Ended { out, err, .. } = self.ended(self.command("doctor")?.arg("--json"), "")?;
-        if out.is_empty() {
-            Err(MachineError::Process(err.trim().trim_start_matches("potluck: ").into()))
-        } else {
-            Ok(out)
+    pub(crate) fn foresee(&self, bytes: u64) -> Option<Consequences> {
+        match self.call(&Request::ForeseeGiving { bytes }) {
+            Ok(Reply::Foreseen(consequences)) => return Some(consequences),
+            Ok(_) => {}
+            Err(why) => {
+                let text = format!("the consequences cannot be shown: {why}");
+                self.listener.tell(Notice::Doubt(Message::folded(text)));
+            }
         }
+        None
+    }
+
+    /// Keeps a new amount of space. Returns whether the running node has taken it, and so needs no start.
+    pub(crate) fn resize(&self, bytes: u64) -> Result<bool, MachineError> {
+        let Reply::Resized { is_live } = self.call(&Request::Resize { bytes })? else { return unexpected() };
+        Ok(is_live)
+    }
+
+    /// Makes a token.
+    pub(crate) fn invite(&self, terms: InviteTerms) -> Result<Invited, MachineError> {
+        let Reply::Invited(invited) = self.call(&Request::Invite(terms))? else { return unexpected() };
+        Ok(invited)
     }
 
     /// The 24 words of the cluster's key, if this node has it.
     pub(crate) fn cluster_key(&self) -> Result<String, MachineError> {
-        self.run("show-key", &[], "")
+        let Reply::Key(words) = self.call(&Request::ShowKey)? else { return unexpected() };
+        Ok(words)
     }
 
     /// Takes that key off this machine, and by a restart out of the node's memory.
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), MachineError> {
-        self.run("lock-key", &[], words)?;
+        let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
+        self.call(&Request::LockKey { key: *key })?;
         self.start(true, &[]).map(drop)
     }
 
     /// Whether the node is set up but does not run. It never calls sudo.
     pub(crate) fn is_stopped(&self) -> bool {
-        let runs = || if self.is_service() { service::is_active() } else { self.run("status", &[], "").is_ok() };
+        let runs = || if self.is_service() { service::is_active() } else { self.call(&Request::Ping).is_ok() };
         self.is_set_up() && !runs()
     }
 
@@ -247,16 +243,22 @@ impl<'a> OwnNode<'a> {
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
 
-    pub(super) fn is_set_up(&self) -> bool {
+    pub(crate) fn is_set_up(&self) -> bool {
         self.is_meant && self.data.exists()
     }
 
     fn service(&self, words: &[&str]) -> Result<(), MachineError> {
-        self.output(Self::own_command(true)?.arg("service").args(words), "").map(drop)
+        let ended = self.ended(Self::own_command(true)?.arg("service").args(words).stderr(Stdio::piped()), "")?;
+        if ended.code != Some(0) {
+            // Our own error gets the program's name again.
+            return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
+        }
+        self.listener.tell(Notice::Warnings(&ended.err));
+        Ok(())
     }
 
     /// Makes the node's folder, and all that the service needs.
-    pub(super) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
+    pub(crate) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
         if needs_sudo(&self.data) && !self.data.exists() {
             self.listener.tell(Notice::NeedsSudo);
         }
@@ -277,13 +279,15 @@ impl<'a> OwnNode<'a> {
 
     /// Gives the node further disks, to which it also `moves` its shards. A `dry_run` only fails if that would.
     pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), MachineError> {
-        let flags = disks.iter().map(|disk| format!("--add={}", disk.display())).chain(moves.then(|| "--move".into()));
-        let flags = Vec::from_iter(flags.chain(dry_run.then(|| "--dry-run".into())));
-        if disks.is_empty() { Ok(()) } else { self.run("disks", &flags, "").map(drop) }
+        if disks.is_empty() {
+            Ok(())
+        } else {
+            self.call(&Request::AddDisks { disks: disks.into(), moves, dry_run }).map(drop)
+        }
     }
 
     /// Starts the node, `anew` even if it runs, and waits until it answers. It looks for members at the `doors`.
-    pub(super) fn start(&self, anew: bool, doors: &[String]) -> Result<About, MachineError> {
+    pub(crate) fn start(&self, anew: bool, doors: &[Address]) -> Result<About, MachineError> {
         if self.is_service() {
             let user = format!("--user={}", user_id());
             self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
@@ -302,9 +306,13 @@ impl<'a> OwnNode<'a> {
             })?;
         }
         if !doors.is_empty() {
-            self.listener.tell(Notice::Met(self.run("meet", &[&["--".into()], doors].concat(), "")));
+            let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
+            self.listener.tell(Notice::Met(met.and_then(|reply| match reply {
+                Reply::Met(label) => Ok(label),
+                _ => unexpected(),
+            })));
         }
-        match self.ask_about(&["--wait".into()])? {
+        match self.facts(true)?.map(|facts| facts.about) {
             Some(about) if about.leaves => Err(MachineError::Leaving(self.data.clone())),
             about => about.ok_or(MachineError::NoNode),
         }
@@ -314,7 +322,7 @@ impl<'a> OwnNode<'a> {
     fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
         let mut silence = String::new();
         let outcome = patiently(FOR_NODE, || {
-            let Err(error) = self.run("status", &[], "") else { return Some(Ok(())) };
+            let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
             silence = error.to_string();
             failure().map(Err)
         });
@@ -322,7 +330,7 @@ impl<'a> OwnNode<'a> {
     }
 
     fn start_own(&self) -> Result<Child, MachineError> {
-        let mut run = self.command("run")?;
+        let mut run = self.command(["node", "run"])?;
         run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
         let node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
         fs::write(self.home.join(PID), node.id().to_string())?;
@@ -350,17 +358,21 @@ impl<'a> OwnNode<'a> {
         runs_with(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
     }
 
-    /// Hands all shards to other nodes. The node's command writes its `progress` there.
-    pub(super) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
-        if elevation::come_from_desktop() {
-            return self.run("leave", &["--foreseen".into()], "").map(drop);
+    /// Hands all shards to other nodes. The `progress` goes there.
+    pub(crate) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
+        match self.call_with(&Request::Leave, progress) {
+            Err(MachineError::Node(why)) => {
+                self.listener.tell(Notice::Doubt(Message::folded(why.to_string())));
+                Err(MachineError::NotLeft)
+            }
+            // Ctrl-C ends the other process without a word.
+            Err(MachineError::Process(_)) => Err(MachineError::NotLeft),
+            other => other.map(drop),
         }
-        let ended = self.command("leave")?.arg("--foreseen").stdout(Stdio::null()).stderr(progress).status();
-        if ended.map_err(step("cannot start a process"))?.success() { Ok(()) } else { Err(MachineError::NotLeft) }
     }
 
     /// Stops the node for good, and with `erase` deletes it.
-    pub(super) fn remove(&self, erase: bool) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self, erase: bool) -> Result<(), MachineError> {
         let own = self.home.join(OWN);
         let is_linked = self.data == own || pointed(&own).is_some_and(|data| data == self.data);
         if self.is_service() {
@@ -377,16 +389,6 @@ impl<'a> OwnNode<'a> {
         Ok(())
     }
 
-    /// Runs this program to its end. Its error becomes ours.
-    fn output(&self, command: &mut Command, input: &str) -> Result<String, MachineError> {
-        let ended = self.ended(command, input)?;
-        if ended.code != Some(0) {
-            return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
-        }
-        self.listener.tell(Notice::Warnings(&ended.err));
-        Ok(ended.out)
-    }
-
     fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
         let needs_root = command.get_program() == "sudo";
         if needs_root && elevation::come_from_desktop() {
@@ -401,6 +403,6 @@ impl<'a> OwnNode<'a> {
 }
 
 /// Free bytes on the disk of a folder.
-pub(super) fn free_in(folder: &Path) -> Result<u64, MachineError> {
+pub(crate) fn free_in(folder: &Path) -> Result<u64, MachineError> {
     Ok(shelves::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
 }

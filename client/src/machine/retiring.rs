@@ -14,14 +14,14 @@ use crate::session::{Session, VaultFolder};
 use crate::tasks::waiting;
 
 /// The devices of one vault that wait to be revoked.
-pub(super) struct Retiring {
+pub(crate) struct Retiring {
     vault: VaultFolder,
     /// Their ids, one after the other.
     list: PathBuf,
 }
 
 impl Retiring {
-    pub(super) fn of(vault: &VaultFolder) -> Self {
+    pub(crate) fn of(vault: &VaultFolder) -> Self {
         Self { vault: vault.clone(), list: vault.path().join("retiring") }
     }
 
@@ -33,18 +33,18 @@ impl Retiring {
         Ok(durable::read(&self.list).map_err(at(&self.list))?.unwrap_or_default())
     }
 
-    pub(super) fn add(&self, device: DeviceId) -> Result<(), MachineError> {
+    pub(crate) fn add(&self, device: DeviceId) -> Result<(), MachineError> {
         let ids = [&self.read()?[..], device.as_bytes()].concat();
         durable::replace(&self.list, &ids).map_err(unwritten(&self.list))
     }
 
     /// Notes that all are revoked.
-    pub(super) fn clear(&self) -> Result<(), MachineError> {
+    pub(crate) fn clear(&self) -> Result<(), MachineError> {
         if self.is_any() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
     }
 
     /// Revokes them all. A failure is only a notice.
-    pub(super) async fn revoke(&self, host: Host<'_>, passphrase: &Passphrase, after: Occasion) {
+    pub(crate) async fn revoke(&self, host: Host<'_>, passphrase: &Passphrase, after: Occasion) {
         if !self.is_any() {
             return;
         }

@@ -5,21 +5,20 @@
 
 use std::ffi::OsStr;
 use std::future::Future;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Waker};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenAccMode, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, Mode, OpenAccMode, OpenFlags,
+    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, WriteFlags, XattrFlags,
 };
-use rustix::fs::{FileType, OFlags, RawMode, XattrFlags};
+use potluck_proto::sync::Mutex;
+use rustix::fs::OFlags;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -33,6 +32,11 @@ use potluck_engine::volume::{Volume, VolumeError};
 
 /// Most requests that wait at once.
 const AT_ONCE: usize = 256;
+
+/// Most reads for the kernel's cache that wait at once. With its default of 12, a few programs that wait for the
+/// cluster would hold up the reads of cached files.
+#[cfg(target_os = "linux")]
+const IN_BACKGROUND: u16 = 192;
 
 /// Block size reported by `statfs`, in bytes.
 const BLOCK: u32 = 4096;
@@ -54,7 +58,7 @@ pub(super) struct Mounted {
     /// Whether a writer may be a stream.
     streams_writes: bool,
     /// Dropped at the end of the mount.
-    ended: Option<oneshot::Sender<()>>,
+    ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// Runs `$work` with `$volume` while `$waiter` waits. Sends its error to `$reply`, or evaluates `$send` with its value.
@@ -77,12 +81,14 @@ fn version(release: &str) -> [u32; 2] {
     [(); 2].map(|()| numbers.next().unwrap_or(0))
 }
 
+/// Only a mount with mapped ids has callers without one, and this mount asks for none.
 fn caller(request: &Request) -> Caller {
-    Caller { uid: request.uid(), gid: request.gid() }
+    Caller { uid: request.uid().unwrap_or(u32::MAX), gid: request.gid().unwrap_or(u32::MAX) }
 }
 
-fn new(request: &Request, parent: INodeNo, name: &OsStr, entry: Entry, mode: u32) -> New {
-    New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode, ..entry }, caller: caller(request) }
+fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> New {
+    let caller = Caller { uid: owner.uid, gid: owner.gid };
+    New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode: mode.bits().into(), ..entry }, caller }
 }
 
 fn owned(name: &OsStr) -> Bytes {
@@ -124,7 +130,7 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
 impl Mounted {
     /// `ended` is dropped when the file system is no longer mounted.
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
-        let (permits, ended) = (Arc::new(Semaphore::new(AT_ONCE)), Some(ended));
+        let (permits, ended) = (Arc::new(Semaphore::new(AT_ONCE)), Mutex::new(Some(ended)));
         let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
         Self { volume, runtime, permits, handles: 1.into(), streamed: OPENED, streams_writes, ended }
     }
@@ -165,7 +171,11 @@ impl Mounted {
 }
 
 impl Filesystem for Mounted {
-    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+    // The mount works only on Linux, and other systems lack these flags.
+    #[cfg(target_os = "linux")]
+    fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> std::io::Result<()> {
+        use fuser::InitFlags;
+
         // Each saves requests or waiting, and old kernels do without it. The write-back cache stays off.
         for wish in [
             InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO,
@@ -174,14 +184,17 @@ impl Filesystem for Mounted {
         ] {
             let _ = config.add_capabilities(wish);
         }
+        // A stream's reads and writes must arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        let _ = config.set_max_background(IN_BACKGROUND);
         if config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok() {
             self.streamed |= FopenFlags::FOPEN_DIRECT_IO;
         }
         Ok(())
     }
 
-    fn destroy(&mut self) {
-        self.ended = None;
+    fn destroy(&self) {
+        *self.ended.lock() = None;
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -201,27 +214,12 @@ impl Filesystem for Mounted {
             .attr(&valid, &attributes(stat)));
     }
 
-    fn setattr(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
-        let [atime, mtime] = [atime, mtime].map(|time| time.map(requested));
-        let (mut set, caller) = (SetStat::default(), caller(request));
-        (set.mode, set.uid, set.gid, set.size, set.atime, set.mtime) = (mode, uid, gid, size, atime, mtime);
+    fn setattr(&self, request: &Request, ino: INodeNo, to: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let mut set = SetStat::default();
+        set.mode = to.mode.map(|mode| mode.bits().into());
+        (set.uid, set.gid, set.size) = (to.uid, to.gid, to.size);
+        (set.atime, set.mtime) = (to.atime.map(requested), to.mtime.map(requested));
+        let caller = caller(request);
         answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
             reply.attr(&volume.settings.valid(), &attributes(stat))
         });
@@ -232,22 +230,54 @@ impl Filesystem for Mounted {
             .data(&target));
     }
 
-    fn mknod(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: u32, reply: ReplyEntry) {
-        let kind = match FileType::from_raw_mode(mode as RawMode) {
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: FileType,
+        mode: Mode,
+        _: Mode,
+        _: u32,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let kind = match kind {
             FileType::RegularFile => Kind::File,
-            FileType::Fifo => Kind::Fifo,
+            FileType::NamedPipe => Kind::Fifo,
             FileType::Socket => Kind::Socket,
             _ => return reply.error(Errno::EPERM),
         };
-        self.make(request, new(request, parent, name, Entry::inline(kind, ""), mode), reply);
+        self.make(request, new(owner, parent, name, Entry::inline(kind, ""), mode), reply);
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
-        self.make(request, new(request, parent, name, Entry::dir(), mode), reply);
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        self.make(request, new(owner, parent, name, Entry::dir(), mode), reply);
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
-        self.make(request, new(request, parent, name, Entry::symlink(owned(target.as_os_str())), 0o777), reply);
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let link = Entry::symlink(owned(target.as_os_str()));
+        self.make(request, new(owner, parent, name, link, Mode::from_bits_truncate(0o777)), reply);
     }
 
     fn create(
@@ -255,15 +285,18 @@ impl Filesystem for Mounted {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        how: i32,
+        mode: Mode,
+        _: Mode,
+        how: OpenFlags,
+        _: bool,
+        owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let (new, handle) = (new(request, parent, name, Entry::inline(Kind::File, ""), mode), self.handle());
+        let (new, handle) = (new(owner, parent, name, Entry::inline(Kind::File, ""), mode), self.handle());
         // A log has readers while it grows.
         let fills = self.streams_writes
-            && OFlags::from_bits_retain(how as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
+            && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
         let (access, streamed) = (if fills { Access::Fills } else { Access::Writes }, self.streamed);
         let create = move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino, access)?)));
         answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
@@ -295,6 +328,7 @@ impl Filesystem for Mounted {
         to: INodeNo,
         new: &OsStr,
         how: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         #[cfg(target_os = "linux")]
@@ -310,7 +344,7 @@ impl Filesystem for Mounted {
         reply.error(Errno::EPERM);
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let access = if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes };
         let (handle, streamed) = (self.handle(), self.streamed);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
@@ -371,19 +405,19 @@ impl Filesystem for Mounted {
         _: FileHandle,
         offset: u64,
         len: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        use rustix::fs::FallocateFlags;
+        use fuser::FallocateFlags;
 
         use potluck_engine::volume::view::Allocation;
 
-        let mode = FallocateFlags::from_bits_retain(mode as u32);
-        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
-        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(mode) {
+        let zeroing = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE;
+        let keeping = FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        if !(zeroing | keeping).contains(mode) {
             return reply.error(Errno::EOPNOTSUPP);
         }
-        let how = Allocation { zeroes: mode.intersects(zeroing), keeps_size: mode.contains(FallocateFlags::KEEP_SIZE) };
+        let how = Allocation { zeroes: mode.intersects(zeroing), keeps_size: mode.contains(keeping) };
         self.change(request, reply, move |view| view.allocate(ino.0, offset, len, how));
     }
 
@@ -436,7 +470,7 @@ impl Filesystem for Mounted {
     ) {
         let (listing, valid) = (Listing::new(ino.0, handle.0, offset, true), self.volume.settings.valid());
         let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
-            reply.add(INodeNo(stat.ino), offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
+            reply.add(offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
         };
         answer!(self, request, reply, |volume| volume.list(listing, |line| add(&mut reply, line)), |()| reply.ok());
     }
@@ -472,15 +506,15 @@ impl Filesystem for Mounted {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
-        let (name, value, flags) =
-            (owned(name), Bytes::copy_from_slice(value), XattrFlags::from_bits_retain(flags as _));
+        let (name, value) = (owned(name), Bytes::copy_from_slice(value));
         let rule = XattrRule {
-            must_be_new: flags.contains(XattrFlags::CREATE),
-            must_exist: flags.contains(XattrFlags::REPLACE),
+            must_be_new: flags.contains(XattrFlags::XATTR_CREATE),
+            must_exist: flags.contains(XattrFlags::XATTR_REPLACE),
         };
         self.change(request, reply, move |view| view.set_xattr(ino.0, &name, Some(&value), rule));
     }

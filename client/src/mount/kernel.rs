@@ -209,14 +209,9 @@ impl Attachment {
             let session = fuser::Session::new(files, &path, &flags.config())?;
             let mount = mount_table::at(&path).ok_or_else(|| io::Error::other("/proc does not list the mount"))?;
             let (ended, end) = watch::channel(None);
-            let mut background = session.spawn()?;
-            let serving = std::mem::replace(&mut background.guard, std::thread::Builder::new().spawn(|| Ok(()))?);
-            std::thread::Builder::new().spawn(move || {
-                let done = serving.join().unwrap_or_else(|_| Err(io::Error::other("its thread has panicked")));
-                ended.send_replace(Some(done.map_err(|error| error.to_string())));
-            })?;
-            // fuser 0.18 unmounts the path when this is dropped, even if a newer mount is there by then.
-            std::mem::forget(background);
+            let background = session.spawn()?;
+            std::thread::Builder::new()
+                .spawn(move || ended.send_replace(Some(background.join().map_err(|error| error.to_string()))))?;
             Ok(Self { identity: mount.identity, end })
         };
         own_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })

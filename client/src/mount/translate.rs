@@ -65,11 +65,11 @@ pub(super) fn attributes(stat: Stat) -> FileAttr {
     }
 }
 
-/// A time from a request. Before 1970, fuser subtracts the kernel's fraction of a second where it should add it.
 pub(super) fn requested(time: TimeOrNow) -> NewTime {
-    let TimeOrNow::SpecificTime(time) = time else { return NewTime::Now };
-    let ns = nanoseconds(time);
-    NewTime::At(ns - 2 * (ns.min(0) % 1_000_000_000))
+    match time {
+        TimeOrNow::SpecificTime(time) => NewTime::At(nanoseconds(time)),
+        TimeOrNow::Now => NewTime::Now,
+    }
 }
 
 fn time(ns: i64) -> SystemTime {

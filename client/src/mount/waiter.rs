@@ -1,7 +1,7 @@
 //! Ends a request once the program that waits for it is to end.
 //!
 //! The kernel holds even a killed program until its request is answered. It offers to say when a signal comes, but
-//! fuser declines that. So a request that must wait looks at the signals that are pending for its thread.
+//! not which. So a request that must wait looks at the signals that are pending for its thread.
 
 use std::time::Duration;
 

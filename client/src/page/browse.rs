@@ -7,26 +7,24 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use potluck_engine::nightly::Profile;
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::deleted;
 use super::files::media_type;
-use super::visit::{Item, Key, Opened, plainly};
-use crate::human;
-use crate::session::{Session, SessionError};
+use super::visit::{Item, Key, Opened};
+use crate::session::{Session, SessionError, VaultFolder};
 use crate::tasks::browse::{self, Hit, Query, Source};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
+use crate::{explain, human};
 
 /// Most entries in one answer about a folder, and in a search.
 const PAGE: usize = 120;
 const HITS: usize = 500;
-
-/// A name in which no mark can turn "gpj.exe" around.
-fn shown(name: &[u8]) -> String {
-    human::name(name).replace(|mark| matches!(mark, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'), "\u{fffd}")
-}
 
 fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
     let kind = match entry.kind {
@@ -35,9 +33,9 @@ fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
         _ => "special",
     };
     json!({
-        "source": source.id, "key": human::hex(key), "name": shown(path::name(key)), "kind": kind,
+        "source": source.id, "key": human::hex(key), "name": human::name(path::name(key)), "kind": kind,
         "in_doubt": Attributes::doubt(entry).is_some(),
-        "folder": shown(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
+        "folder": human::name(path::parent(key)), "size": entry.size, "changed_ms": entry.modified_ns().map(|ns| ns / 1_000_000),
     })
 }
 
@@ -46,7 +44,7 @@ fn about(session: &Session, source: &Source) -> Value {
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
         "own": source.host() == Some(session.host()), "paths": snapshot.map(|it| human::names(&it.paths)),
-        "complete": snapshot.is_none_or(|it| it.complete),
+        "complete": snapshot.is_none_or(|it| it.complete), "bytes": snapshot.map(|it| it.size()),
     })
 }
 
@@ -97,10 +95,16 @@ async fn search_all(
 }
 
 /// A line of JSON for each hit as it is found, and a last one that says what is missing.
-pub(super) fn search(opened: Arc<Opened>, part: String, Key(below): Key, deleted: bool) -> Response {
+pub(super) fn search(
+    opened: Arc<Opened>,
+    vault: VaultFolder,
+    part: String,
+    Key(below): Key,
+    deleted: bool,
+) -> Response {
     let ((sender, mut lines), mut query) = (mpsc::channel(HITS + 1), Query::default());
     (query.part, query.below, query.deleted) = (part, below, deleted);
-    tokio::spawn(async move {
+    let searching = async move {
         let mut sent = HashSet::new();
         let mut found = |hit: Hit<'_>| {
             let mut value = object(hit.source, &hit.key, &hit.entry);
@@ -115,13 +119,29 @@ pub(super) fn search(opened: Arc<Opened>, part: String, Key(below): Key, deleted
                 ControlFlow::Continue(())
             }
         };
+        let mut has_more = false;
+        let search = async {
+            if !deleted {
+                return search_all(&opened, &query, &mut found).await;
+            }
+            // The nightly run reports a mistake in its profile.
+            let nightly = Profile::nightly(&vault).and_then(|profile| profile.folders()).unwrap_or_default();
+            has_more = deleted::since_last_backup(&opened, &nightly, &query, &mut found).await?;
+            let is_back = deleted::is_back(&opened, &nightly);
+            let mut unless_back = |hit: Hit<'_>| if is_back(&hit) { ControlFlow::Continue(()) } else { found(hit) };
+            search_all(&opened, &query, &mut unless_back).await
+        };
         let why = tokio::select! {
             () = sender.closed() => return,
-            searched = search_all(&opened, &query, &mut found) => searched.unwrap_or_else(Some),
+            searched = search => searched.unwrap_or_else(Some),
         };
-        let _ = sender
-            .try_send(json!({ "end": true, "more": sent.len() >= HITS, "why": why.map(|why| plainly(&why.into())) }));
-    });
+        let more = has_more || sent.len() >= HITS;
+        let _ =
+            sender.try_send(json!({ "end": true, "more": more, "why": why.map(|why| explain::failure(&why.into())) }));
+    };
+    // A search for deleted files waits for this computer's disks.
+    let runtime = Handle::current();
+    tokio::task::spawn_blocking(move || runtime.block_on(searching));
     let lines = futures_util::stream::poll_fn(move |cx| {
         lines.poll_recv(cx).map(|line| line.map(|line| Ok::<_, Infallible>(format!("{line}\n"))))
     });

@@ -10,20 +10,23 @@ use axum::Json;
 use axum::response::{IntoResponse, Response};
 use potluck_engine::agent::{Settings, masked};
 use potluck_engine::health::Dismissals;
+use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
 use potluck_engine::tasks::storage::room_use;
 use potluck_proto::cert::Rights;
+use potluck_proto::notice::Targets;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::visit::{Item, Key, Ticket, Visit, plainly};
+use super::visit::{Item, Key, Ticket, Visit};
 use super::{browse, folders, guiding, putting, storage, thumbnail};
+use crate::explain;
 use crate::machine::agent::{entrust, refuse_timer, settings};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::Report;
 use crate::machine::{copies, now_ms};
-use crate::page::selection::{Selection, keep_targets};
+use crate::operations::selection::{Selection, keep_targets};
 use crate::session::home::expanded;
 use crate::session::{Choices, Copies, Session, VaultFolder};
 use crate::vault::gaps::GapKind;
@@ -54,6 +57,7 @@ pub(super) enum Call {
     Versions { item: Item },
     Thumbnail { item: Item },
     Ticket(Ticket),
+    HasConflict { items: Vec<Item> },
     PutBack { items: Vec<Item>, replace: bool, into: Option<PathBuf> },
     Putting { cancel: bool },
     Folders { path: Option<PathBuf> },
@@ -99,7 +103,9 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::Verdict => verdict(&visit).await?,
         Call::BackUp => json!(folder.request(vault)?),
         Call::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
-            (_, Some(why)) => anyhow::bail!("this holds for backups, but not for repairs ({why})"),
+            (_, Some(why)) => {
+                anyhow::bail!(Message::new("The pause holds for backups, but not for repairs.", why.to_string()))
+            }
             (until_ms, None) => json!(until_ms),
         },
         Call::AcceptGap { kind, path } => json!(Choices::change(vault, |it| _ = it.accepted.insert((kind, path)))?),
@@ -121,34 +127,33 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             browse::list(visit.open(false).await?.source(&source).await?, key, after).await?
         }
         Call::Search { part, below, deleted } => {
-            return Ok(browse::search(visit.open(false).await?, part, below, deleted));
+            return Ok(browse::search(visit.open(false).await?, visit.vault.clone(), part, below, deleted));
         }
         Call::Versions { item } => browse::versions(&*visit.open(false).await?, &item).await?,
         Call::Thumbnail { item } => return Ok(thumbnail::of(&visit, &item).await?.into_response()),
         Call::Ticket(ticket) => {
             // A browser does not say why a download has failed.
             let opened = visit.open(false).await?;
-            let (source, _, entry) = opened.find(ticket.items.first().context("choose a file")?).await?;
+            let (source, _, entry) =
+                opened.find(ticket.items.first().context(Message::plain("choose a file"))?).await?;
             source.reader.open(entry).read_at(0, 1).await?;
             json!(visit.issue(ticket))
         }
+        Call::HasConflict { items } => json!(Box::pin(putting::has_conflict(&visit, &items)).await?),
         Call::PutBack { items, replace, into } => json!(putting::start(visit.clone(), items, replace, into)?),
         Call::Putting { cancel } => {
             let putting = visit.putting.lock().clone();
             putting.iter().filter(|_| cancel).for_each(|putting| putting.cancel.notify_one());
             json!(putting)
         }
-        Call::Folders { path } => tokio::task::spawn_blocking(|| folders::list(path)).await??,
-        Call::Size { path } => tokio::task::spawn_blocking(|| folders::size(path)).await?,
+        Call::Folders { path } => tokio::task::spawn_blocking(move || folders::list(path, visit.home.path())).await??,
+        Call::Size { path } => tokio::task::spawn_blocking(move || folders::size(path, visit.home.path())).await?,
         Call::Settings => shown_settings(&visit)?,
         Call::Save { settings, selection } => {
+            refuse_dead_desktop(vault, &settings).await?;
             save(&visit, *settings, selection).and_then(|()| shown_settings(&visit))?
         }
-        Call::TestNotices => {
-            let sent = potluck_notify::test(&settings(vault)?.notify).await.into_iter();
-            sent.map(|sent| sent.map_or_else(|why| format!("Failed by {why}."), |by| format!("Sent by {}.", by.name())))
-                .collect()
-        }
+        Call::TestNotices => json!(test_notices(vault).await?),
         Call::Devices => devices(&visit.open(false).await?.session).await?,
         Call::AddDevice { name, words } => {
             let session = as_owner(&visit, words).await?;
@@ -165,13 +170,10 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
 }
 
 fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Result<Value> {
-    ensure!(expanded(folder.into()).is_absolute(), "type the whole path of the folder");
+    ensure!(expanded(folder.into()).is_absolute(), Message::plain("type the whole path of the folder"));
     let folder = copies::real_path(folder)?;
     if keeps {
-        ensure!(
-            settings(vault)?.enabled,
-            "the agent does not look after this vault: choose folders under Settings first"
-        );
+        ensure!(settings(vault)?.enabled, Message::plain("choose folders under Settings first"));
         copies::choose((vault, vault.profile()?.vault), &folder, now_ms())?;
     } else {
         Copies::forget(vault, &folder)?;
@@ -185,9 +187,17 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
 
 /// The page says what `potluck status` says, by running the same code.
 async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
-    let done = guiding::command((&visit.program, &visit.vault), &["agent", "verdict"]).output().await?;
-    ensure!(done.status.success(), "the vault cannot be opened: 'potluck status' says why");
-    Ok(serde_json::from_slice(&done.stdout)?)
+    let ran = guiding::run((&visit.program, &visit.vault), &["agent", "verdict"], "").await;
+    ran.context(Message::plain("your backups cannot be opened on this computer"))
+}
+
+async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
+    let targets = settings(vault)?.notify;
+    let results = targets.channels().into_iter().zip(potluck_notify::test(&targets).await);
+    Ok(Vec::from_iter(results.map(|(channel, sent)| match sent {
+        Ok(_) => Message::plain(format!("Sent by {}.", channel.name())),
+        Err(why) => Message::new(format!("The test by {} has failed.", channel.name()), why.to_string()),
+    })))
 }
 
 /// The machines that can be reached from outside, those that may invite, and whether one is here.
@@ -207,10 +217,25 @@ fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
 fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
     let (mut settings, selection) = (settings(vault)?, Selection::read(vault));
     settings.notify.smtp = masked(&settings.notify.smtp);
-    let why = selection.as_ref().err().map(plainly);
+    let why = selection.as_ref().err().map(explain::failure);
     Ok(
         json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": unattended(vault)? == *vault }),
     )
+}
+
+/// A member who switches the desktop's notices on would count on them.
+async fn refuse_dead_desktop(vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+    if !new.notify.desktop || settings(vault)?.notify.desktop {
+        return Ok(());
+    }
+    let mut desktop = Targets::default();
+    desktop.desktop = true;
+    match potluck_notify::test(&desktop).await.into_iter().find_map(Result::err) {
+        Some(why) => {
+            anyhow::bail!(Message::new("This computer shows no notices. Choose mail or ntfy.", why.to_string()))
+        }
+        None => Ok(()),
+    }
 }
 
 fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
@@ -220,8 +245,8 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
     if new.notify.smtp == masked(&old.notify.smtp) {
         new.notify.smtp = old.notify.smtp;
     }
-    ensure!(!new.notify.smtp.contains(":***@"), "type the mail server's password again");
-    potluck_notify::check(&new.notify)?;
+    ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));
+    potluck_notify::check(&new.notify).map_err(|why| Message::plain(format!("notices cannot go by {why}")))?;
     refuse_timer(vault)?;
     selection.map(|selection| selection.write(vault)).transpose()?;
     Ok(entrust(vault, &new, now_ms())?)
@@ -246,7 +271,10 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
 async fn as_owner(visit: &Visit, words: String) -> anyhow::Result<Session> {
     let (words, session) = (Zeroizing::new(words), visit.session().await?);
     if !session.is_owner() {
-        session.unlock(VaultSecret::from_words(&words).context("this needs the 24 words of your recovery sheet")?)?;
+        session.unlock(
+            VaultSecret::from_words(&words)
+                .context(Message::plain("this needs the 24 words of your recovery sheet"))?,
+        )?;
     }
     Ok(session)
 }

@@ -1,14 +1,15 @@
 //! This machine's folders, for ticking them and for choosing where files go.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use potluck_engine::message::Message;
 use serde_json::{Value, json};
 
 use crate::archive::paths::as_stored;
-use crate::page::selection::on_disk;
+use crate::operations::selection::on_disk;
 
 const FOLDERS_LIMIT: usize = 2000;
 
@@ -16,24 +17,28 @@ const FOLDERS_LIMIT: usize = 2000;
 const SIZE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The folders in one; by default in the user's home. A profile cannot name those whose names are not text.
-pub(super) fn list(path: Option<PathBuf>) -> anyhow::Result<Value> {
+/// Potluck's `own` folder is never backed up, so it is neither listed nor counted.
+pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
     let Some(path) = on_disk(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
-    let entries = fs::read_dir(&path).with_context(|| format!("{} cannot be read", path.display()))?.flatten();
-    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    let entries = fs::read_dir(&path)
+        .with_context(|| Message::plain(format!("{} cannot be read", crate::human::path(&path))))?
+        .flatten();
+    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.path() != own);
     let mut names =
         Vec::from_iter(folders.filter_map(|entry| entry.file_name().into_string().ok()).take(FOLDERS_LIMIT));
     names.sort_by_cached_key(|name| (name.starts_with('.'), name.to_lowercase()));
     Ok(json!({ "path": as_stored(&path).to_string_lossy(), "names": names }))
 }
 
-pub(super) fn size(path: PathBuf) -> Value {
+pub(super) fn size(path: PathBuf, own: &Path) -> Value {
     let (begun, mut bytes) = (Instant::now(), 0_u64);
     let mut open = Vec::from_iter(on_disk(&path).and_then(|path| fs::read_dir(path).ok()));
     while begun.elapsed() < SIZE_DEADLINE
         && let Some(folder) = open.last_mut()
     {
         match folder.next().map(|entry| entry.and_then(|entry| Ok((entry.metadata()?, entry)))) {
+            Some(Ok((_, entry))) if entry.path() == own => {}
             Some(Ok((about, entry))) if about.is_dir() => open.extend(fs::read_dir(entry.path())),
             Some(Ok((about, _))) => bytes = bytes.saturating_add(about.len()),
             Some(Err(_)) => {}

@@ -6,21 +6,23 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use potluck_engine::agent::Settings;
+use potluck_engine::message::Message;
 use potluck_proto::sync::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
+use crate::child::{ChildEvent, WITH_MESSAGES, each_event};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::{FOR_PAGE, agent};
 use crate::session::VaultFolder;
 
-/// Most bytes of a line from the process, and most warnings that are kept.
+/// Most bytes of a line from the process, and most warnings of each sort that are kept.
 const LINE_LIMIT: u64 = 4 << 20;
 const WARNINGS: usize = 20;
 
@@ -31,8 +33,8 @@ struct Stand {
     turn: u64,
     /// The question that waits, with what was wrong with the last answer.
     asked: Option<Value>,
-    warnings: Vec<String>,
-    error: Option<String>,
+    warnings: Vec<Message>,
+    error: Option<Message>,
     is_errand: bool,
     /// The last line of progress since the last question.
     progress: Option<Value>,
@@ -61,7 +63,12 @@ pub(super) type Place<'a> = (&'a Path, &'a VaultFolder);
 /// A command of this program for that vault.
 pub(super) fn command((program, vault): Place<'_>, words: &[&str]) -> Command {
     let mut command = Command::new(agent::usable(program));
-    command.args(agent::options(vault)).args(words).env(FOR_PAGE, "1").stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(agent::options(vault))
+        .args(words)
+        .env(FOR_PAGE, WITH_MESSAGES)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
@@ -69,36 +76,39 @@ fn piped(mut command: Command) -> std::io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
 
-/// Runs such a command with this standard input, and returns its result with its warnings.
+/// Runs such a command with this standard input, and returns its result.
 pub(super) async fn run(place: Place<'_>, words: &[&str], input: &str) -> anyhow::Result<Value> {
     let mut process = piped(command(place, words))?;
     // A process that ends without reading says why.
     let _ = process.stdin.take().context("no pipe")?.write_all(input.as_bytes()).await;
-    let (done, mut stand) = (process.wait_with_output().await?, Stand::default());
-    String::from_utf8_lossy(&done.stderr).lines().for_each(|line| stand.hear(line));
-    ensure!(done.status.success(), stand.error.unwrap_or(stand.warnings.join(" ")));
-    Ok(json!({ "result": serde_json::from_slice::<Value>(&done.stdout)?, "warnings": stand.warnings }))
+    let done = process.wait_with_output().await?;
+    if !done.status.success() {
+        let mut stand = Stand::default();
+        done.stderr.split(|byte| *byte == b'\n').for_each(|line| stand.hear(ChildEvent::read(line)));
+        bail!(stand.error.or(stand.warnings.pop()).unwrap_or_else(broken_off));
+    }
+    Ok(serde_json::from_slice(&done.stdout)?)
+}
+
+fn broken_off() -> Message {
+    Message::plain("Potluck has broken this off")
 }
 
 impl Stand {
-    /// Takes a line of standard error. The node's commands write plain text there.
-    fn hear(&mut self, line: &str) {
-        let value = serde_json::from_str::<Value>(line).unwrap_or_default();
-        let plain = value.is_null().then(|| line.trim().trim_start_matches("warning: ")).filter(|it| !it.is_empty());
-        self.error = value["error"].as_str().map(String::from).or(self.error.take());
-        self.warnings.extend(value["warning"].as_str().or(plain).map(String::from));
-        self.warnings.truncate(WARNINGS);
-        if value.get("progress").is_some() {
-            self.progress = Some(value);
+    /// Takes an event of standard error.
+    fn hear(&mut self, event: ChildEvent) {
+        match event {
+            ChildEvent::Failure(error) => self.error = Some(error),
+            ChildEvent::Progress(progress) => self.progress = Some(progress),
+            ChildEvent::Warning(warning) => {
+                // Prose must not crowd out the last messages, which say what is left to do.
+                let is_alike = |other: &&Message| other.plain.is_empty() == warning.plain.is_empty();
+                if self.warnings.iter().filter(is_alike).count() < WARNINGS {
+                    self.warnings.push(warning);
+                }
+            }
+            ChildEvent::Question(_) | ChildEvent::Other => {}
         }
-    }
-}
-
-async fn each_line(pipe: impl AsyncRead + Unpin, take: impl Fn(&str)) {
-    let (mut pipe, mut line) = (BufReader::new(pipe), Zeroizing::new(Vec::new()));
-    while (&mut pipe).take(LINE_LIMIT).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
-        take(&String::from_utf8_lossy(&line));
-        line.clear();
     }
 }
 
@@ -114,16 +124,16 @@ impl Guiding {
         *stand.lock() = Stand { is_errand, turn: rand::random::<u32>().into(), ..Stand::default() };
         let (shared, mark) = (stand.clone(), AgentFolder::beside(vault).path(&mark(vault)));
         let listen = async move {
-            let ask = |line: &str| {
+            let ask = |event| {
                 // A command that an errand runs may print its result too.
-                let asked = serde_json::from_str::<Value>(line).ok().filter(|it| it.get("question").is_some());
+                let asked = if let ChildEvent::Question(asked) = event { Some(asked) } else { None };
                 let mut stand = shared.lock();
                 (stand.turn, stand.asked) = (stand.turn + 1, asked);
                 stand.progress = None;
             };
             let (.., status) = tokio::join!(
-                each_line(questions, ask),
-                each_line(said, |line| shared.lock().hear(line)),
+                each_event(questions, LINE_LIMIT, ask),
+                each_event(said, LINE_LIMIT, |event| shared.lock().hear(event)),
                 process.wait()
             );
             let mut stand = shared.lock();
@@ -132,7 +142,7 @@ impl Guiding {
                 // While the agent looks after the vault, the mark means nothing.
                 let _ = std::fs::remove_file(mark);
             } else {
-                stand.error.get_or_insert("Potluck has broken this off".into());
+                stand.error.get_or_insert_with(broken_off);
             }
         };
         Ok(Self { stand, answers, listener: tokio::spawn(listen).abort_handle() })
@@ -151,7 +161,10 @@ pub(super) async fn begin_errand(
     errand: &Value,
 ) -> anyhow::Result<()> {
     let stand = guiding.as_ref().map(|it| it.stand.lock().clone());
-    ensure!(stand.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())), "Potluck is busy in another tab");
+    ensure!(
+        stand.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())),
+        Message::plain("Potluck is busy in another tab")
+    );
     Ok(guiding.insert(Guiding::start(place, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
 }
 
@@ -178,7 +191,10 @@ pub(super) async fn step(
         is_awaited
     };
     if let Some((_, answer)) = answer.filter(|(turn, _)| is_awaited(*turn)) {
-        answers.write_all(Zeroizing::new(format!("{answer}\n")).as_bytes()).await.context("the set-up has ended")?;
+        answers
+            .write_all(Zeroizing::new(format!("{answer}\n")).as_bytes())
+            .await
+            .context(Message::plain("the set-up has ended"))?;
     }
     Ok(json!(*stand.lock()))
 }

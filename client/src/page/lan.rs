@@ -60,7 +60,7 @@ impl Lan {
     pub(super) fn announce(&self) {
         let place = self.listens;
         #[cfg(feature = "embedded")]
-        let place = crate::machine::ways::in_the_house(place);
+        let place = crate::operations::ways::in_the_house(place);
         let (code, fingerprint) = (self.code.lock(), &self.fingerprint);
         // The log's filter must not hide the only way in.
         let text = format!(

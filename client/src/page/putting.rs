@@ -2,26 +2,34 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::ensure;
+use potluck_engine::message::Message;
 use potluck_proto::durable;
 
-use super::visit::{Item, Opened, Putting, Visit, plainly};
+use super::visit::{Item, Opened, Putting, Visit};
 use crate::archive::{Event, size_of};
-use crate::human;
 use crate::machine::awake::StayAwake;
 use crate::tasks::browse::{Placing, PutBack};
+use crate::{explain, human};
 
 /// Most places and problems that are named.
 const NAMED: usize = 20;
 
+/// How long the search for a conflict may take.
+const COMPARING: Duration = Duration::from_secs(5);
+
 pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Option<PathBuf>) -> anyhow::Result<()> {
-    let into = into.map(|folder| crate::page::selection::on_disk(&folder).unwrap_or(folder));
-    ensure!(into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()), "there is no such folder");
+    let into = into.map(|folder| crate::operations::selection::on_disk(&folder).unwrap_or(folder));
+    ensure!(
+        into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()),
+        Message::plain("there is no such folder")
+    );
     let placing = into.map_or(if replace { Placing::Replace } else { Placing::KeepBoth }, Placing::Into);
     let cancel = {
         let mut putting = visit.putting.lock();
-        ensure!(putting.as_ref().is_none_or(|it| it.ended), "other files are still being put back");
+        ensure!(putting.as_ref().is_none_or(|it| it.ended), Message::plain("other files are still being put back"));
         putting.insert(Putting::default()).cancel.clone()
     };
     tokio::spawn(async move {
@@ -29,7 +37,7 @@ pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Op
         tokio::select! {
             () = cancel.notified() => note(&visit, |it| it.cancelled = true),
             done = Box::pin(all(&visit, &items, &placing)) => if let Err(why) = done {
-                leave_out(&visit, items.len() as u64, plainly(&why));
+                leave_out(&visit, items.len() as u64, explain::failure(&why));
             }
         }
         note(&visit, |it| it.ended = true);
@@ -37,11 +45,36 @@ pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Op
     Ok(())
 }
 
+/// Whether putting these back would meet other files in their places.
+pub(super) async fn has_conflict(visit: &Visit, items: &[Item]) -> anyhow::Result<bool> {
+    let opened = visit.open(false).await?;
+    let compare = async {
+        for item in items {
+            let (source, key, entry) = opened.find(item).await?;
+            let task = |placing| PutBack { session: &opened.session, home: &visit.home, source, placing };
+            let (beside, in_place) = (task(&Placing::KeepBoth), task(&Placing::Replace));
+            if beside.target(&key, &entry).await != in_place.target(&key, &entry).await {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    // A large file takes long to compare, and asking does no harm.
+    tokio::time::timeout(COMPARING, compare).await.unwrap_or(Ok(true))
+}
+
+/// An error, after the name of the file that it is about.
+fn about(name: &str, error: &anyhow::Error) -> Message {
+    let mut message = explain::failure(error);
+    message.plain = if message.plain.is_empty() { format!("{name}.") } else { format!("{name}: {}", message.plain) };
+    message
+}
+
 fn note(visit: &Visit, change: impl FnOnce(&mut Putting)) {
     visit.putting.lock().as_mut().map(change);
 }
 
-fn leave_out(visit: &Visit, count: u64, why: String) {
+fn leave_out(visit: &Visit, count: u64, why: Message) {
     note(visit, |it| {
         it.left_out += count;
         it.problems.extend((it.problems.len() < NAMED).then_some(why));
@@ -59,7 +92,7 @@ async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result
     }
     for item in items {
         if let Err(why) = one(visit, &opened, item, placing).await {
-            leave_out(visit, 1, format!("{}: {}", human::name(crate::vault::path::name(&item.key.0)), plainly(&why)));
+            leave_out(visit, 1, about(&human::name(crate::vault::path::name(&item.key.0)), &why));
         }
     }
     Ok(())
@@ -68,19 +101,17 @@ async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result
 async fn one(visit: &Visit, opened: &Opened, item: &Item, placing: &Placing) -> anyhow::Result<()> {
     let (source, key, entry) = opened.find(item).await?;
     let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
-    let target = task.target(&key, &entry).await.map_err(anyhow::Error::msg)?;
+    let target = task.target(&key, &entry).await.map_err(Message::plain)?;
     target.parent().map(durable::make_plain_folder).transpose()?;
     let reporter = |event: Event<'_>| match event {
         Event::Advanced(bytes) => note(visit, |it| it.bytes += bytes),
-        Event::LeftOut { path, reason, .. } => {
-            leave_out(visit, 0, format!("{}: {}", human::path(path), plainly(&reason.into())))
-        }
-        Event::Protected(why) => leave_out(visit, 0, why.to_string()),
+        Event::LeftOut { path, reason, .. } => leave_out(visit, 0, about(&human::path(path), &reason.into())),
+        Event::Protected(why) => leave_out(visit, 0, Message::plain(why)),
         Event::Unavailable { files, .. } => {
-            leave_out(visit, 0, format!("{}: on machines that are off", human::count(files, "file")))
+            leave_out(visit, 0, Message::plain(format!("{}: on machines that are off", human::count(files, "file"))))
         }
         Event::Unlisted(part) if part.why.is_some() => {
-            leave_out(visit, 0, format!("{}: cannot be listed now", human::count(part.files, "file")))
+            leave_out(visit, 0, Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))))
         }
         _ => {}
     };

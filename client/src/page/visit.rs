@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
+use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::guiding::Guiding;
-use crate::ExitCode;
 use crate::machine::agent_folder::{is_same, secret};
 use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
 use crate::tasks::browse::Source;
@@ -73,7 +73,7 @@ pub(super) struct Putting {
     pub(super) left_out: u64,
     /// The first few places, and the first few reasons.
     pub(super) places: Vec<String>,
-    pub(super) problems: Vec<String>,
+    pub(super) problems: Vec<Message>,
     #[serde(skip)]
     pub(super) cancel: Arc<Notify>,
 }
@@ -85,16 +85,6 @@ impl TryFrom<String> for Key {
         let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
         (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().map(Self).ok_or("this is no path")
     }
-}
-
-/// An error in a member's words.
-pub(super) fn plainly(error: &anyhow::Error) -> String {
-    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<SessionError>());
-    if causes.any(|cause| cause.exit() == ExitCode::Unavailable) {
-        return "the machines that answer now do not have enough of it. Try again when more are switched on".into();
-    }
-    let texts = error.chain().map(ToString::to_string);
-    texts.reduce(|all, text| if all.contains(&text) { all } else { format!("{all}: {text}") }).unwrap_or_default()
 }
 
 impl Visit {
@@ -153,12 +143,17 @@ impl Opened {
         if let Some(listed) = self.sources.iter().find(|source| source.id == id) {
             return Ok(listed);
         }
-        self.forgotten().await?.iter().find(|source| source.id == id).context("this backup is gone: choose another day")
+        self.forgotten()
+            .await?
+            .iter()
+            .find(|source| source.id == id)
+            .context(Message::plain("this backup is gone: choose another day"))
     }
 
     pub(super) async fn find(&self, item: &Item) -> anyhow::Result<(&Source, Bytes, Entry)> {
         let source = self.source(&item.source).await?;
-        let (key, entry) = source.reader.lookup(&item.key.0).await?.context("this backup does not have that file")?;
+        let (key, entry) =
+            source.reader.lookup(&item.key.0).await?.context(Message::plain("this backup does not have that file"))?;
         Ok((source, key, entry))
     }
 }

@@ -1,28 +1,9 @@
-//! What `potluck join` and `leave` ask of a data folder. They may have to ask through `sudo`, so the answer is JSON.
-
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+//! `potluck node about`. A set-up of 0.5.0 calls it, and may find a newer program in its place.
 
 use clap::Args;
-use potluck_proto::club::Change;
-use potluck_proto::durable;
-use potluck_proto::id::NodeId;
-use potluck_proto::member::{MemberTable, Standing};
-use potluck_proto::wire::{self, StatusReply};
-use prost::Message;
-use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
 
-use super::{DONE, Operator, Own};
-use crate::config::ConfigArgs;
-use crate::identity::{self, Identity, IdentityError, TABLE};
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
-
-/// How long a node that has started may take to find another member.
-const START: Duration = Duration::from_secs(20);
-
-const PAUSE: Duration = Duration::from_millis(100);
+use super::{DONE, Own, connect};
+use crate::control::{about, survey};
 
 /// Options of `about`.
 #[derive(Debug, Args)]
@@ -37,127 +18,14 @@ pub struct AboutArgs {
     giving: Option<u64>,
 }
 
-/// The node in a data folder.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct About {
-    /// Its cluster's id.
-    pub cluster: String,
-    /// Its own id.
-    pub node: String,
-    /// It has the cluster's key.
-    pub governs: bool,
-    /// It had that key, which is on paper alone now.
-    #[serde(default)]
-    pub key_locked: bool,
-    /// The bytes that its settings offer.
-    pub capacity: Option<u64>,
-    /// The address that it is set to listen on.
-    pub listen: SocketAddr,
-    /// It asks the router for a port.
-    pub maps_port: bool,
-    /// The folders on further disks that hold its shards.
-    pub disks: Vec<PathBuf>,
-    /// The address of its page.
-    pub http: Option<SocketAddr>,
-    /// The members that it reaches, and all members; `None` if it does not answer.
-    pub members: Option<(u64, u64)>,
-    /// The ids of the members that it does not reach.
-    pub absent: Vec<String>,
-    /// It has left, or it runs and is leaving.
-    pub leaves: bool,
-    /// Its member table, as the protobuf message `Table`. A stopped node's is the copy in its folder.
-    pub table: Vec<u8>,
-}
-
-impl About {
-    /// Whether it is the founder's node, with or without the cluster's key.
-    #[must_use]
-    pub fn is_founders(&self) -> bool {
-        self.governs || self.key_locked
-    }
-
-    /// Its member table, verified.
-    #[must_use]
-    pub fn known_members(&self) -> Option<MemberTable> {
-        let mut table = MemberTable::new(self.cluster.parse().ok()?);
-        table.merge(&wire::Table::decode(&self.table[..]).ok()?);
-        Some(table)
-    }
-}
-
-async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
-    let operator = Operator::connect(data).ok()?;
-    let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
-    operator.close().await;
-    answers
-}
-
-async fn foresee(data: &Path, capacity: u64) -> anyhow::Result<u8> {
-    let operator = Operator::connect(data)?;
-    let node = NodeId::from(operator.peer.key);
-    let (table, club) = super::club::survey(&operator).await?;
-    operator.close().await;
-    let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
-    let change = match capacity.min(limit.unwrap_or(u64::MAX)) {
-        0 => Change::Leave(node),
-        capacity => Change::Resize { node, capacity },
-    };
-    say!("{}", serde_json::to_string(&club.foresee(&[change]))?);
-    Ok(DONE)
-}
-
-/// Prints an [`About`], or `null` if the folder holds no node.
+/// Prints an [`About`](super::About), or `null` if the folder holds no node.
 pub(super) async fn about(AboutArgs { own: Own { data }, wait, giving }: AboutArgs) -> anyhow::Result<u8> {
-    if let Some(capacity) = giving {
-        return foresee(&data, capacity).await;
-    }
-    let Some(cert) = identity::exists(&data)? else {
-        say!("null");
+    let Some(capacity) = giving else {
+        say!("{}", serde_json::to_string(&about::facts(&data, wait).await?.map(|facts| facts.about))?);
         return Ok(DONE);
     };
-    let config = ConfigArgs { data: Some(data.clone()), ..ConfigArgs::default() }.load()?;
-    let (over, mut members, mut table) = (Instant::now() + START, None, MemberTable::new(cert.cluster()));
-    let (mut asks_router, mut absent) = (false, Vec::new());
-    let mut http = config.http;
-    let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
-    table.merge(&saved.unwrap_or_default());
-    let leaves = |table: &MemberTable, runs: bool| {
-        table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && runs))
-    };
-    // With `wait` the lock is not tried, as that could disturb a node that is starting.
-    while wait || matches!(Identity::open(&data), Err(IdentityError::Locked(_))) {
-        if let Some((status, present)) = ask(&data).await {
-            let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
-            absent = present.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
-            http = status.http.parse().ok();
-            asks_router = status.reach.is_some_and(|reach| reach.asks_router);
-            (members, table) = (Some((status.members_up, status.members)), present);
-        }
-        let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || leaves(&table, true));
-        // A vault that is made now would wait for the replaced machine's heads.
-        let awaits_votes = table.replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
-        if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= over {
-            break;
-        }
-        sleep(PAUSE).await;
-    }
-    let (leaves, table) = (leaves(&table, members.is_some()), table.to_wire().encode_to_vec());
-    let (cluster, governs) = (cert.cluster().to_string(), identity::governs(&data));
-    let about = About {
-        cluster,
-        node: cert.node().to_string(),
-        governs,
-        key_locked: identity::is_key_locked(&data),
-        capacity: config.capacity,
-        http,
-        listen: config.listen,
-        maps_port: config.port_mapping,
-        disks: shelves::listed(&data.join(STORE_FOLDER))?,
-        members,
-        absent,
-        leaves,
-        table,
-    };
-    say!("{}", serde_json::to_string(&about)?);
+    let operator = connect(&data)?;
+    say!("{}", serde_json::to_string(&survey::giving(&operator, capacity).await?)?);
+    operator.close().await;
     Ok(DONE)
 }

@@ -1,6 +1,6 @@
 //! `potluck node disks`: the disks on which a node keeps its shards.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
@@ -9,9 +9,9 @@ use potluck_proto::os;
 
 use super::{DONE, Own};
 use crate::config::path;
+use crate::control::disks::{self, bytes_in};
 use crate::identity::{self, Identity};
 use crate::os::owner;
-use crate::store::segments::check::reserve;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// Options of `disks`.
@@ -50,25 +50,10 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: Di
         shelves::remove(&store, &shelf)?;
         owner::hand_over(&store);
     }
-    let mut listed = shelves::listed(&store)?;
-    let planned = (moves && store.is_dir()).then(|| PlannedMove::to(&add, &store)).transpose()?;
-    for folder in add {
-        let unusable = || format!("{} cannot be used as a disk", folder.display());
-        let Some(shelf) = shelves::prepare(&folder, &listed).with_context(unusable)? else { continue };
-        if !dry_run {
-            shelves::add(&store, &shelf).with_context(unusable)?;
-            owner::hand_over_to(&data, &shelf);
-            owner::hand_over(&store);
-        }
-        listed.push(shelf);
-    }
+    let listed = disks::add(&data, &add, moves, dry_run)?;
     if dry_run {
         say!("These disks can be added.");
         return Ok(DONE);
-    }
-    if let Some(PlannedMove { sources, targets }) = planned {
-        shelves::begin_emptying(&sources, &targets).context("the move cannot be noted: run this again")?;
-        sources.iter().for_each(|folder| owner::hand_over_to(&data, folder));
     }
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
@@ -85,37 +70,4 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: Di
         }
     }
     Ok(DONE)
-}
-
-fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
-    let segments = shelves::segments_in(folder).with_context(|| format!("cannot read {}", folder.display()))?;
-    Ok(segments.iter().map(|(_, bytes)| bytes).sum())
-}
-
-/// The folders that are to be emptied, and the shelves that take their segments.
-struct PlannedMove {
-    sources: Vec<PathBuf>,
-    targets: Vec<PathBuf>,
-}
-
-impl PlannedMove {
-    /// Fails unless all segments of the `store` fit on these disks.
-    fn to(disks: &[PathBuf], store: &Path) -> anyhow::Result<Self> {
-        let real = |disk: &PathBuf| os::canonical(disk).with_context(|| format!("there is no {}", disk.display()));
-        let targets: Vec<_> =
-            disks.iter().map(|disk| real(disk).map(|it| it.join(shelves::SHELF))).collect::<Result<_, _>>()?;
-        let mut sources = shelves::listed(store)?;
-        sources.push(store.into());
-        sources.retain(|folder| !targets.contains(folder));
-        let space = shelves::space(store, disks)?;
-        let bytes = sources.iter().map(|folder| bytes_in(folder)).sum::<anyhow::Result<u64>>()?;
-        let needed = bytes.saturating_add(reserve(space));
-        anyhow::ensure!(
-            needed <= space.free,
-            "the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk",
-            rough(needed),
-            rough(space.free)
-        );
-        Ok(Self { sources, targets })
-    }
 }

@@ -9,20 +9,15 @@ use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::Text;
 use potluck_proto::text::phrase::{self, PhraseError};
-use potluck_proto::wire::admin;
 
-use super::{DONE, INPUT_LIMIT, Operator};
-use crate::identity::{self, IdentityError};
+use super::{DONE, INPUT_LIMIT};
+use crate::control::key;
+use crate::control::operator::check_key;
+use crate::identity;
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
-    let words = bip39::Mnemonic::from_entropy(&*key.seed()).context("the cluster key cannot be shown")?;
-    let words: Vec<&str> = words.words().collect();
-    let mut text = String::new();
-    for (row, line) in words.chunks(6).enumerate() {
-        let numbered = line.iter().enumerate().map(|(column, word)| format!("{:>2} {word:<10}", row * 6 + column + 1));
-        text.push_str(&format!("  {}\n", numbered.collect::<Vec<_>>().join(" ").trim_end()));
-    }
+    let text = key::words(key)?;
     // A closed pipe is an error here, because nothing else asks for the words to be written down.
     let mut out = io::stdout().lock();
     let shown = out.write_all(text.as_bytes()).and_then(|()| out.flush());
@@ -47,47 +42,13 @@ fn read() -> anyhow::Result<[u8; 32]> {
 /// Reads the words of this cluster's key from standard input.
 pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
     let seed = read().context("this needs the 24 words of the cluster's key on standard input. Nothing was changed")?;
-    check(cluster, seed)
-}
-
-fn check(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u8; 32]> {
-    let is_right = cluster == SecretKey::from_seed(&seed).public().into();
-    anyhow::ensure!(is_right, "these are the words of a vault, or of another cluster. Nothing was changed");
-    Ok(seed)
-}
-
-/// Whether a mandate is too little for this call.
-pub(super) fn is_needed(call: &admin::Kind) -> bool {
-    use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Scheme, Shares};
-    matches!(
-        call,
-        Assign(_)
-            | Confirm(_)
-            | Delegate(_)
-            | Dismiss(_)
-            | End(_)
-            | Evict(_)
-            | Keep(_)
-            | Lost(_)
-            | Quota(_)
-            | Scheme(_)
-            | Shares(_)
-    )
-}
-
-/// Lets the running node invite without the key.
-async fn delegate_itself(operator: Operator) -> anyhow::Result<()> {
-    operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
-    operator.close().await;
-    Ok(())
+    check_key(cluster, seed)
 }
 
 /// Checks the words, lets the running node invite by a mandate, and removes the key.
 pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     if !identity::is_key_locked(folder) {
-        ask(identity::cluster_key(folder)?.public().into())?;
-        delegate_itself(Operator::connect(folder)?).await?;
-        identity::lock_cluster_key(folder)?;
+        key::lock(folder, ask(identity::cluster_key(folder)?.public().into())?).await?;
     }
     say!(
         "The cluster's key is off this disk, and out of the node's memory after its next start. The node still invites."
@@ -95,23 +56,11 @@ pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// Makes a running node the founder's successor, as if it had been given the key and locked.
-async fn take_founders_role(folder: &Path, seed: [u8; 32]) -> anyhow::Result<u8> {
-    let operator = Operator::connect(folder)?;
-    let seed = check(operator.cluster, seed)?;
-    operator.lent.get_or_init(|| seed);
-    delegate_itself(operator).await?;
-    identity::mark_key_locked(folder)?;
-    say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
-    Ok(DONE)
-}
-
 /// Reads the words and gives the node the key.
 pub(super) async fn restore(folder: &Path) -> anyhow::Result<u8> {
-    let seed = read()?;
-    let cert = match identity::restore_cluster_key(folder, &seed) {
-        Err(IdentityError::Locked(_)) if !identity::governs(folder) => return take_founders_role(folder, seed).await,
-        restored => restored?,
+    let Some(cert) = key::restore(folder, read()?).await? else {
+        say!("This node has the founder's role: it can invite. The key is not on its disk, so keep the words.");
+        return Ok(DONE);
     };
     say!("Node {} has the key of cluster {}: it can invite.", cert.node().short(), cert.cluster().short());
     say!("Whoever takes this machine has that key too, until you start the node and run 'potluck node lock-key'.");

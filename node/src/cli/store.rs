@@ -53,7 +53,7 @@ pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
 /// Explains why a store folder could not be opened.
 pub(super) fn not_opened(error: io::Error, path: &Path) -> anyhow::Error {
     if error.kind() == io::ErrorKind::WouldBlock {
-        let data = path.display();
+        let data = potluck_proto::human::shell_word(path);
         return anyhow::anyhow!("{error} (for a running node, use 'potluck node status --data {data}')");
     }
     anyhow::Error::new(error).context(format!("cannot open the store in {}", path.display()))

@@ -3,17 +3,17 @@
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use bytes::Bytes;
 use clap::Args;
 use potluck_proto::club::Change;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::MemberTable;
-use potluck_proto::wire::admin;
 
 use super::club::{agrees, show_first};
-use super::which::Which;
-use super::{DONE, Operator, Own, StateArgs};
+use super::{DONE, Own, StateArgs};
+use crate::control::Decision;
+use crate::control::operator::Operator;
+use crate::control::which::Which;
 use crate::identity;
 use crate::parts::system_clock;
 
@@ -29,18 +29,14 @@ pub struct ConfirmArgs {
     nodes: Vec<Which>,
 }
 
-fn state(node: NodeId) -> admin::State {
-    admin::State { node: Bytes::copy_from_slice(node.as_bytes()) }
-}
-
 pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
-    let (operator, mut nodes) = (Operator::connect(&args.own.data)?, Vec::new());
+    let (operator, mut nodes) = (super::connect(&args.own.data)?, Vec::new());
     for which in &args.nodes {
-        nodes.push(operator.find(which).await?);
+        nodes.push(super::find_node(&operator, which).await?);
     }
     let labels = operator.members().await?.labels();
     for node in nodes {
-        operator.admin(admin::Kind::Confirm(state(node))).await?;
+        operator.admin(Decision::Confirm(node).call()).await?;
         let label = labels.get(&node).cloned().unwrap_or_else(|| node.short());
         say!("{label} is confirmed. The others rely on it from now on.");
     }
@@ -76,8 +72,8 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
 }
 
 pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
-    let (operator, data) = (Operator::connect(&args.own.data)?, &args.own.data);
-    let node = operator.find(&args.node).await?;
+    let (operator, data) = (super::connect(&args.own.data)?, &args.own.data);
+    let node = super::find_node(&operator, &args.node).await?;
     show_first(&operator, "Without that machine", Change::Retire(node)).await;
     let (admitted, vaults) = (guests(&operator, data, node).await?, vaults(&operator.members().await?, node));
     if !admitted.is_empty() {
@@ -88,10 +84,10 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
     let chosen = Vec::from_iter(admitted.iter().filter(|(_, line)| asks && agrees(&format!("Evict {line} too?"))));
     // They go first: a delegate is dismissed only while most members answer.
     for (guest, _) in chosen {
-        operator.admin(admin::Kind::Evict(state(*guest))).await?;
+        operator.admin(Decision::Evict(*guest).call()).await?;
         say!("{} is evicted.", guest.short());
     }
-    let text = operator.admin(admin::Kind::Evict(state(node))).await?.text;
+    let text = operator.admin(Decision::Evict(node).call()).await?.text;
     say!(
         "{} is {text}. It no longer gets shards or a vote. The other nodes rebuild its shards: leave it running, if \
          you trust it, until 'potluck cluster status' says that all is safe.",

@@ -14,7 +14,7 @@ use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin, reply, request};
 
 use super::club::show_first;
-use super::{DONE, Operator, Own, Which};
+use super::{DONE, Own, Which};
 use crate::config::zone;
 use crate::config::{path, variable};
 use crate::core::running_ms;
@@ -92,7 +92,7 @@ struct Row {
 }
 
 async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
-    let operator = Operator::connect(data)?;
+    let operator = super::connect(data)?;
     let table = operator.members().await?;
     let (counted, running_ms) = (Endings::open(data)?, running_ms(data)?);
     let days_left = |vault: &VaultId| {
@@ -150,7 +150,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
 }
 
 pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
-    let operator = Operator::connect(&args.own.data)?;
+    let operator = super::connect(&args.own.data)?;
     let before = operator.members().await?;
     let vault = find(&before, &bare(&args.vault).to_ascii_lowercase())?;
     let bytes = args.size.0;
@@ -179,17 +179,16 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 }
 
 async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
-    let operator = Operator::connect(&args.own.data)?;
+    let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    let call = admin::Assign { vault: vault.0.to_vec().into(), node: operator.find(machine).await?.0.to_vec().into() };
-    operator.admin(admin::Kind::Assign(call)).await?;
+    operator.admin(crate::control::Decision::Assign(vault, super::find_node(&operator, machine).await?).call()).await?;
     say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
     operator.close().await;
     Ok(DONE)
 }
 
 async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
-    let operator = Operator::connect(&args.own.data)?;
+    let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let call = admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) };
     if ends {

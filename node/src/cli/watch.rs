@@ -9,7 +9,7 @@ use potluck_proto::durable;
 use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};
 
-use super::{DONE, Operator, Own, vaults};
+use super::{DONE, Own, vaults};
 use crate::upkeep::silence::{WATCHES, Watch, read};
 
 const USUAL_MS: u64 = 3 * 86_400_000;
@@ -33,7 +33,7 @@ pub struct WatchArgs {
 }
 
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
-    let (table, path) = (Operator::connect(&args.own.data)?.members().await?, args.own.data.join(WATCHES));
+    let (table, path) = (super::connect(&args.own.data)?.members().await?, args.own.data.join(WATCHES));
     let mut all = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
     if let Some(name) = &args.vault {
         let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();

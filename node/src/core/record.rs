@@ -31,6 +31,8 @@ pub enum Renewal {
 pub(super) struct OwnRecord {
     announced: Mutex<Option<Announced>>,
     cap: Mutex<OfferCap>,
+    /// The bytes that the operator has offered since the start. They take the place of the setting.
+    offered: Mutex<Option<u64>>,
     leaving: AtomicBool,
     /// The node has left, and its peers know.
     left: AtomicBool,
@@ -41,6 +43,7 @@ impl OwnRecord {
         Ok(Self {
             announced: Mutex::new(Announced::read(folder)?),
             cap: Mutex::default(),
+            offered: Mutex::default(),
             leaving: AtomicBool::new(view.table.record(&view.me).is_some_and(|record| record.leaving)),
             left: AtomicBool::new(false),
         })
@@ -119,15 +122,30 @@ impl Core {
         })
     }
 
+    /// Offers so many bytes until the next start, and tells the others. Returns false if that needs a start. Blocks on
+    /// the disk.
+    pub(crate) fn offer(&self, bytes: u64) -> std::io::Result<bool> {
+        if !self.store.resize(bytes)? {
+            return Ok(false);
+        }
+        *self.record.offered.lock().unwrap_or_else(PoisonError::into_inner) = Some(bytes);
+        self.refresh_record().map(|()| true)
+    }
+
+    /// The bytes that a person has offered, if any.
+    fn offered(&self) -> Option<u64> {
+        self.record.offered.lock().unwrap_or_else(PoisonError::into_inner).or(self.config.capacity)
+    }
+
     /// What the disks hold, if that is clearly less than this node offers.
     pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
-        let offered = self.config.capacity.unwrap_or(announced);
+        let offered = self.offered().unwrap_or(announced);
         self.store.disk_holds().ok().filter(|holds| capacity::falls_short(*holds, offered))
     }
 
     /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
     fn capacity(&self) -> std::io::Result<u64> {
-        if let Some(offered) = self.config.capacity {
+        if let Some(offered) = self.offered() {
             let view = self.membership.view();
             let before = view.table.record(&view.me).map(|record| record.capacity);
             // The record must still say that the node is full if its disk fails.

@@ -137,7 +137,7 @@ async fn tell(core: &Arc<Core>, view: &View, node: NodeId, vault: VaultId) -> Op
     };
     let mut reply = send(Vec::new()).await?;
     let lines = if reply.differing.is_empty() { 0 } else { core.blocking(|core| core.inventory.lines()).await.ok()? };
-    let is_older = view.table.record(&node).is_some_and(|record| record.software.starts_with("potluck 0.3."));
+    let is_older = view.table.record(&node).is_some_and(|record| record.is_older_than(4));
     for page in pages(0..lines).take(if is_older { PAGES_FOR_OLDER } else { usize::MAX }) {
         let mut differs = [false; 256];
         reply

@@ -14,7 +14,7 @@ use crate::inventory::Enrolled;
 use crate::inventory::holdings::Shards;
 use crate::inventory::stripes::Need;
 use crate::os::memory;
-use crate::shift;
+use crate::policy::shift;
 use crate::store::{Held, VaultTag};
 
 /// Shards that are read from the store's table at once.

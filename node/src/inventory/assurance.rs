@@ -17,9 +17,6 @@ const CATCH_UP: Duration = Duration::from_secs(30);
 /// A node was suspended if the time of day has gained so many milliseconds on its running time.
 const SUSPENDED_MS: u64 = 10_000;
 
-/// The released programs that keep no list, and so pass nothing on.
-const WITHOUT_LISTS: [&str; 2] = ["potluck 0.1.", "potluck 0.2."];
-
 /// What a node has seen since it last may have missed commits.
 #[derive(Debug, Default)]
 pub(super) struct Assurance {
@@ -87,8 +84,8 @@ impl Assurance {
         if view.majority() && view.others_up().next().is_some() {
             self.older.get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
         }
-        let is_older = |software: &str| WITHOUT_LISTS.iter().any(|older| software.starts_with(older));
-        if has_written || view.table.members().any(|record| is_older(&record.software)) {
+        // Versions before 0.3 keep no list, and so pass nothing on.
+        if has_written || view.table.members().any(|record| record.is_older_than(3)) {
             (self.unsure, self.has_met_older) = (Some(now), true);
         }
         let is_all_up = view.table.members().all(|record| view.is_up(&record.node()));

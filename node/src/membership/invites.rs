@@ -14,7 +14,7 @@ use potluck_proto::decree::Owner;
 use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, NodeId, VaultId};
-use potluck_proto::invite::InviteKind;
+use potluck_proto::invite::{CANCELLED, InviteKind};
 use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::sync::Mutex;
@@ -89,9 +89,14 @@ impl Invite {
         Self { mark, kind, zone: zone.into(), bytes, expires_s, replaces: None, redeemed: None }
     }
 
-    fn check_open(&self, now_s: u64) -> Result<(), wire::Error> {
-        let used = "this invite was already used by someone else, or was cancelled: ask for a new one";
+    /// It is one of `all` invites, among which its token may have another part.
+    fn check_open(&self, all: &[Self], now_s: u64) -> Result<(), wire::Error> {
+        let used = "this invite was already used by someone else: ask for a new one";
+        let is_void = |part: &Self| part.redeemed.as_ref().is_some_and(|(by, _)| *by == NOBODY);
         match self.redeemed {
+            Some(_) if all.iter().filter(|part| part.mark == self.mark).all(is_void) => {
+                Err(wire::Error::new(Code::InviteUsed, CANCELLED))
+            }
             Some(_) => Err(wire::Error::new(Code::InviteUsed, used)),
             None if self.expires_s <= now_s => {
                 Err(wire::Error::new(Code::InviteExpired, "this invite has run out: ask for a new one"))
@@ -173,7 +178,7 @@ impl Invites {
         let invite = &invites[position];
         match &invite.redeemed {
             Some((by, cert)) if *by == key && key != NOBODY => return Ok(cert.clone()),
-            _ => invite.check_open(now_s)?,
+            _ => invite.check_open(&invites, now_s)?,
         }
         let cert = issue(invite, &invites);
         let mut changed = invites.clone();
@@ -188,7 +193,9 @@ impl Invites {
         let invites = self.invites.lock();
         let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
         let (node, vault) = (part(InviteKind::Node)?, part(InviteKind::Vault)?);
-        vault.check_open(now_s).map(|()| (node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
+        vault
+            .check_open(&invites, now_s)
+            .map(|()| (node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
     }
 
     /// Voids all parts of an invite that nobody has redeemed; durable on return. The other parts still give their
@@ -337,6 +344,24 @@ mod tests {
             assert_eq!(redeem(&invites, mark, InviteKind::Vault, key), Err(Code::InviteUsed));
         }
         assert_eq!(redeem(&invites, other, InviteKind::Vault, key), Ok(vec![7]));
+    }
+
+    #[test]
+    fn only_an_invite_that_nobody_has_used_is_called_cancelled() {
+        let folder = tempfile::tempdir().unwrap();
+        let invites = Invites::open(folder.path()).unwrap();
+        let is_called_cancelled = |name, is_half_used: bool| {
+            let mark = Mark::of_name(PublicKey([name; 32]));
+            invites
+                .add(&[InviteKind::Node, InviteKind::Vault].map(|kind| Invite::new(mark, kind, "", 0, 100)), 0)
+                .unwrap();
+            if is_half_used {
+                invites.redeem(mark, InviteKind::Node, PublicKey([3; 32]), 0, |_, _| vec![7]).unwrap();
+            }
+            invites.use_up(mark).unwrap();
+            invites.terms(mark, 0).unwrap_err().message == CANCELLED
+        };
+        assert!(is_called_cancelled(1, false) && !is_called_cancelled(2, true));
     }
 
     #[test]

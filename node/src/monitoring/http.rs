@@ -157,7 +157,9 @@ async fn serve_within(
             }
             match page.report(report) {
                 Ok(text) => ([(header::CONTENT_TYPE, kind)], text).into_response(),
-                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+                // The page's script tells this answer from a proxy's by the header.
+                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], format!("{reason}\n"))
+                    .into_response(),
             }
         };
         routes = routes.route(path, get(answer));

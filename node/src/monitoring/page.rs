@@ -31,7 +31,7 @@ impl NodePage {
         let _ = self.running.set(core);
     }
 
-    /// The running node, or a sentence about its start. The page's script knows that sentence by its first words.
+    /// The running node, or a sentence about its start.
     fn core(&self) -> Result<&Arc<Core>, String> {
         self.running.get().ok_or_else(|| {
             let (read, segments) = self.opening.now();

@@ -15,6 +15,7 @@ use crate::core::{Core, SOFTWARE};
 use crate::counting;
 use crate::inventory::report::as_released;
 use crate::membership::View;
+use crate::metrics::label::AuditResult;
 use crate::network::reach;
 use crate::policy::counts::Counts;
 use crate::policy::progress::Progress;
@@ -63,8 +64,23 @@ impl Core {
         }
         if is_node {
             status.vaults = self.largest_vaults();
+            status.work = Some(self.work());
         }
         status
+    }
+
+    fn work(&self) -> wire::Work {
+        let transport = self.endpoint.stats();
+        let audits = |result| self.metrics.audits.with(result).get();
+        wire::Work {
+            received_bytes: transport.bytes_in,
+            sent_bytes: transport.bytes_out,
+            failed_requests: self.metrics.failed_requests(),
+            audits_passed: audits(AuditResult::Passed),
+            audits_failed: audits(AuditResult::Failed),
+            audits_unanswered: audits(AuditResult::Unanswered),
+            scrubbed_bytes: self.metrics.scrubbed_bytes.get(),
+        }
     }
 
     fn is_outdated(&self, last: &Progress) -> bool {
@@ -177,6 +193,7 @@ impl Core {
             absences: self.longest_absences(&view),
             last_backups: Vec::new(),
             vaults: Vec::new(),
+            work: None,
             books: None,
             governs: self.identity.cluster_key.is_some(),
             reach: Some(reach::status(self)),

@@ -1,13 +1,15 @@
 //! Announces an open node on the DHT, and looks there for the others while this node reaches no open one.
 //!
-//! Nothing is sent unless a person has switched `dht` on: the founder for the whole club, or anybody for an own node.
+//! A node is announced only if its own owner has switched `dht` on. It looks there once any member has.
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use potluck_proto::durable;
 use potluck_proto::id::NodeId;
-use potluck_proto::transport::dht::{Dht, DhtError};
+use potluck_proto::transport::dht::{Announcer, Dht};
 use potluck_proto::whereabouts::{is_global, is_global_ipv4};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -25,13 +27,58 @@ const INTERVAL: Duration = Duration::from_secs(20 * 60);
 const LONGEST_ANNOUNCING_PAUSE: Duration = Duration::from_secs(8 * 60);
 const LONGEST_SEARCHING_PAUSE: Duration = Duration::from_secs(4 * 60);
 
-/// Most vaults that are announced, and most at once.
+/// Most vaults that are announced.
 const VAULTS: usize = 256;
-const AT_ONCE: usize = 8;
+
+/// The file in the data folder that has one of these two words.
+const CONSENT_FILE: &str = "dht";
+const FOLLOWS_FOUNDER: &str = "founder";
+const ASKS_OWNER: &str = "owner";
+
+/// Whether this node goes on publishing by the founder's choice, as it did under 0.5. Its club may depend on that.
+///
+/// The first start under a later version decides. A new node has not been found open yet, so it never does.
+pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) -> bool {
+    let file = data.join(CONSENT_FILE);
+    match std::fs::read_to_string(&file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        word => return word.is_ok_and(|word| word.trim() == FOLLOWS_FOUNDER),
+    }
+    let follows = chosen.is_none() && is_open_in_dht_club(view);
+    if follows {
+        tracing::warn!(
+            "this node publishes its address on BitTorrent's DHT, by the founder's choice: set dht to decide"
+        );
+    }
+    if let Err(error) = durable::replace(&file, if follows { FOLLOWS_FOUNDER } else { ASKS_OWNER }.as_bytes()) {
+        tracing::error!(%error, "it cannot be saved whose choice the DHT follows: the next start decides again");
+    }
+    follows
+}
+
+fn is_open_in_dht_club(view: &View) -> bool {
+    view.table.way(&view.me).is_open() && view.table.has_founder_chosen_dht()
+}
+
+fn may_use_dht(core: &Core) -> bool {
+    core.config.dht != Some(false) && !core.endpoint.local_address().ip().is_loopback() && Dht::is_allowed()
+}
+
+/// Whether this node could publish in a club that uses the DHT, and its owner has said neither yes nor no.
+pub(crate) fn is_undecided(core: &Core, view: &View) -> bool {
+    core.config.dht.is_none() && may_use_dht(core) && is_open_in_dht_club(view)
+}
+
+/// Whether this node publishes its address now.
+pub(crate) fn publishes(core: &Core, view: &View) -> bool {
+    // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
+    let is_chosen = core.config.dht.unwrap_or_else(|| core.dht_follows_founder && is_open_in_dht_club(view));
+    is_chosen && may_use_dht(core) && !view.table.way(&view.me).is_hidden() && !core.left()
+}
 
 /// Runs until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    if core.config.dht == Some(false) || core.endpoint.local_address().ip().is_loopback() || !Dht::is_allowed() {
+    if !may_use_dht(&core) {
         return;
     }
     tokio::select! {
@@ -46,6 +93,7 @@ async fn keep_announcing(core: &Core) {
     let mut last: Option<(Instant, Announcement)> = None;
     let mut pause = TICK;
     let mut has_failed = false;
+    let mut announcer = Announcer::default();
     loop {
         sleep(TICK).await;
         let view = core.membership.view();
@@ -60,7 +108,7 @@ async fn keep_announcing(core: &Core) {
         if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lasts) {
             continue;
         }
-        let made = announcement.make(core).await;
+        let made = announcer.announce(&announcement.ids, announcement.port, (core.clock)()).await;
         match &made {
             Ok(()) if has_failed || last.is_none() => tracing::info!(port = announcement.port, "announced on the DHT"),
             Err(error) if !has_failed => tracing::warn!(%error, "this node is not announced: will retry"),
@@ -84,10 +132,7 @@ struct Announcement {
 impl Announcement {
     /// `None` if this node is not to be announced.
     fn of(core: &Core, view: &View) -> Option<Self> {
-        // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
-        let way = view.table.way(&view.me);
-        let is_chosen = core.config.dht.unwrap_or_else(|| way.is_open() && view.table.has_founder_chosen_dht());
-        if !is_chosen || way.is_hidden() || core.left() {
+        if !publishes(core, view) {
             return None;
         }
         let addresses = Vec::from_iter(view.peer(&view.me)?.addresses.into_iter().filter(|at| is_global_ipv4(at.ip())));
@@ -98,12 +143,6 @@ impl Announcement {
         let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.ends(vault));
         let ids = [view.table.cluster().0].into_iter().chain(vaults.take(VAULTS).map(|vault| vault.0)).collect();
         Some(Self { ids, port, addresses })
-    }
-
-    async fn make(&self, core: &Core) -> Result<(), DhtError> {
-        let dht = Dht::enter().await?;
-        let each = Vec::from_iter(self.ids.iter().map(|id| dht.announce(id, self.port, (core.clock)())));
-        stream::iter(each).buffer_unordered(AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
     }
 }
 

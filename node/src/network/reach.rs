@@ -189,7 +189,10 @@ fn tell(core: &Core) {
 /// How this node is reached now, with the reason.
 pub(crate) fn status(core: &Core) -> wire::Reach {
     let age_ms = core.witnesses().1.map(|at| at.elapsed().as_millis() as u64);
-    wire::Reach { age_ms, ..facts(core, &core.membership.view()).status() }
+    let view = core.membership.view();
+    let is_on_dht = super::dht::publishes(core, &view);
+    let is_dht_undecided = super::dht::is_undecided(core, &view);
+    wire::Reach { age_ms, is_on_dht, is_dht_undecided, ..facts(core, &view).status() }
 }
 
 fn facts(core: &Core, view: &View) -> Facts {

@@ -94,8 +94,9 @@ pub fn is_in_private_network(ip: IpAddr) -> bool {
 pub fn how_to_forward(port: u16) -> String {
     match Route::find(Family::V4).filter(|route| !is_global(route.own)) {
         Some(Route { own, router, .. }) => format!(
-            "open your router's settings at http://{router}/, and find \"port forwarding\" or \"port sharing\". There, \
-             forward UDP port {port} to {own}, port {port}, and let this machine keep that address"
+            "open your router's settings at http://{router}/, and find \"port forwarding\" or \"port sharing\". Add a \
+             rule there to forward UDP port {port} to {own}, which is this machine. Where it asks for two ports, type \
+             {port} in both. If it offers to always give this machine the same address, say yes"
         ),
         None => format!(
             "allow UDP port {port} in this machine's firewall, and forward UDP port {port} in any router before it"

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
 
-use crate::shift;
+use crate::policy::shift;
 
 /// Time in which each shard is due once. With whole days, a node that is off every night would never have some shards
 /// challenged. This gives four turns, at different hours, in two weeks.

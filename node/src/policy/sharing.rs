@@ -17,9 +17,6 @@ const LARGE: u32 = 128 << 10;
 /// The first holder's lead. A single damaged shard is rebuilt by then, and holders may differ on where it belongs.
 const LEAD: Duration = Duration::from_secs(15);
 
-/// These versions rebuild without telling.
-const OLDER: [&str; 5] = ["potluck 0.1.", "potluck 0.2.", "potluck 0.3.", "potluck 0.4.", "potluck 0.5."];
-
 /// Most shards that are awaited, and the longest time. Beyond that, a shard may be rebuilt twice.
 const AWAITED: (usize, Duration) = (4096, Duration::from_secs(1800));
 
@@ -32,8 +29,9 @@ pub(crate) fn takeover(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { LEAD }
 }
 
+/// Versions before 0.6 rebuild without telling.
 pub(crate) fn is_known_to_all(table: &MemberTable) -> bool {
-    !table.members().any(|record| OLDER.iter().any(|older| record.software.starts_with(older)))
+    !table.members().any(|record| record.is_older_than(6))
 }
 
 /// A node that `takes` so long for a repair overtakes one that needs more than this.

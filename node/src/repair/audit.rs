@@ -23,7 +23,7 @@ use crate::metrics::label::{AuditResult, Loop};
 use crate::policy::agenda::BATCH;
 use crate::policy::census::shards;
 use crate::policy::rota::{AUDITED, DOUBTED, cycle, place_of, places, turn};
-use crate::shift;
+use crate::policy::shift;
 
 // At their released paths too.
 #[doc(hidden)]

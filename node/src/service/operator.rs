@@ -75,7 +75,19 @@ pub(super) async fn admin(
         Some(admin::Kind::Shares(call)) => switch_shares(core, by, call.on).await,
         Some(admin::Kind::Assign(call)) => assign(core, by, &call).await,
         Some(admin::Kind::Scheme(call)) => choose_scheme(core, by, call).await,
+        Some(admin::Kind::Offer(call)) => offer(core, call.bytes).await,
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
+    }
+}
+
+async fn offer(core: &Arc<Core>, bytes: u64) -> Result<wire::AdminReply, wire::Error> {
+    if bytes == 0 {
+        return Err(wire::Error::new(Code::BadRequest, "a node cannot offer nothing: let it leave"));
+    }
+    match core.blocking(move |core| core.offer(bytes)).await.flatten() {
+        Ok(true) => Ok(wire::AdminReply::default()),
+        Ok(false) => Err(wire::Error::new(Code::BadRequest, "so large a change needs a restart")),
+        Err(error) => Err(wire::Error::new(Code::Internal, format!("the others are not told yet: {error}"))),
     }
 }
 

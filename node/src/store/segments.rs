@@ -127,7 +127,7 @@ pub struct SegmentStore {
     compacting: Mutex<Option<compaction::Emptying>>,
     scrubbing: Mutex<Option<scrub::Listing>>,
     room: Mutex<Option<Room>>,
-    capacity: u64,
+    capacity: AtomicU64,
     /// Bytes of trash that can be freed on demand.
     ready: AtomicU64,
     /// The last put found no space.
@@ -201,7 +201,7 @@ impl SegmentStore {
             compacting: Mutex::default(),
             scrubbing: Mutex::default(),
             room: Mutex::default(),
-            capacity: options.capacity,
+            capacity: options.capacity.into(),
             ready: AtomicU64::new(0),
             tight: AtomicBool::new(false),
             segment_bytes: options.segment_bytes,
@@ -651,7 +651,7 @@ impl SegmentStore {
     /// Bytes offered.
     #[must_use]
     pub fn capacity(&self) -> u64 {
-        self.capacity
+        self.capacity.load(Ordering::Relaxed)
     }
 
     /// Whether writing has stopped for good: see [`Log::is_closed`].

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::config::{Config, SCRUB_TIME};
-use crate::shift;
+use crate::policy::shift;
 
 /// Longest pause between two steps, so that a nearly empty node still notices new shards.
 pub(super) const REST: Duration = Duration::from_secs(60);

@@ -36,8 +36,7 @@ pub(super) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
 
 /// The members that must upgrade before they vote. A newcomer's record says so sooner than its whereabouts could.
 pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
-    let minor = |record: &SignedRecord| record.software.strip_prefix("potluck 0.")?.split('.').next()?.parse().ok();
-    table.members().filter(move |record| minor(record).is_some_and(|minor: u32| minor < 5)).map(SignedRecord::node)
+    table.members().filter(|record| record.is_older_than(5)).map(SignedRecord::node)
 }
 
 impl SchemeVote {

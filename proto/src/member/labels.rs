@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::MemberTable;
+use crate::human::harmless;
 use crate::id::NodeId;
 use crate::name::NodeName;
 
@@ -27,6 +28,20 @@ impl MemberTable {
             None => node.short(),
         };
         self.records.keys().map(|node| (*node, label(node))).collect()
+    }
+
+    /// What a member's page calls a node: `attic`, or `attic (Ann's)` where two names are alike, or its owner's name if
+    /// it has none. It has no id, so it need not be unique.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn plain_label(&self, node: &NodeId) -> String {
+        let owner = self.record(node).map_or("unknown".into(), |record| harmless(record.cert.zone()));
+        let Some(name) = self.named(node) else { return owner };
+        let is_alike = |other: &NodeId| self.named(other).is_some_and(|other| other.likeness() == name.likeness());
+        match self.members().map(|record| record.node()).any(|other| other != *node && is_alike(&other)) {
+            true => format!("{} ({owner}'s)", harmless(name.as_str())),
+            false => harmless(name.as_str()),
+        }
     }
 
     fn named(&self, node: &NodeId) -> Option<&NodeName> {

@@ -26,6 +26,14 @@ fn empty() -> MemberTable {
 }
 
 #[test]
+fn releases_compare_by_number_and_unknown_software_counts_as_new() {
+    let is_older =
+        |software: &str| MemberRecord { software: software.into(), ..(*record(1, 1)).clone() }.is_older_than(6);
+    assert_eq!(["potluck 0.1.0", "potluck 0.5.9"].map(is_older), [true; 2]);
+    assert_eq!(["potluck 0.6.0", "potluck 0.10.0", "potluck 1.0.0", "potluck 0.x", ""].map(is_older), [false; 5]);
+}
+
+#[test]
 fn labels_tell_alike_names_apart() {
     let (mut told, mut table) = (empty(), empty());
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {

@@ -39,8 +39,24 @@ impl Gauges {
 
     /// Adds a gauge with a series for each row. If two rows have the same labels, the first counts.
     pub fn add<V: Display>(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, V)>) {
+        self.add_kind("gauge", name, help, rows);
+    }
+
+    /// Adds a counter in the same way.
+    #[doc(hidden)]
+    pub fn counter(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, u64)>) {
+        self.add_kind("counter", name, help, rows);
+    }
+
+    fn add_kind<V: Display>(
+        &mut self,
+        kind: &str,
+        name: &str,
+        help: &str,
+        rows: impl IntoIterator<Item = (Labels, V)>,
+    ) {
         let (prefix, mut seen) = (self.prefix, BTreeSet::new());
-        self.text += &format!("# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} gauge\n");
+        self.text += &format!("# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} {kind}\n");
         for (labels, value) in rows.into_iter().filter(|(labels, _)| seen.insert(labels.clone())) {
             self.text += &format!("{} {value}\n", self.series(name, &labels));
         }

@@ -3,7 +3,10 @@
 //! Anybody can write to the DHT, so an answer is only a *hint* where to dial: the certificate there decides. A [`Dht`]
 //! lives for one round, on a port of its own, and serves nobody. Layout: FORMAT.md, "DHT".
 
-use std::collections::BTreeSet;
+mod announcing;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
@@ -11,9 +14,12 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mainline::Id;
 use mainline::async_dht::AsyncDht;
-use rand::seq::IteratorRandom;
+use rand::Rng;
+use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
+#[doc(hidden)]
+pub use self::announcing::{Announcer, token_in};
 use super::lookup::look_up;
 use crate::human::Address;
 use crate::whereabouts::is_global;
@@ -25,9 +31,10 @@ const BOOTSTRAP_PORT: u16 = 6881;
 /// Timeout for one search or announcement.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Most addresses that a search collects, and most that it returns. It picks by chance, so that false ones cannot hide
-/// the true one from every search.
-const COLLECTED: usize = 256;
+/// Most answers that a search reads. Each is one packet from one node.
+const ANSWERS: usize = 256;
+
+/// Most addresses that a search returns.
 const HINTS: usize = 8;
 
 const DAY_MS: u64 = 86_400_000;
@@ -65,33 +72,43 @@ impl Dht {
 
     /// Says that the cluster or the vault with this id is at this port of the address from which this machine is seen.
     pub async fn announce(&self, id: &[u8; 32], port: u16, now_ms: u64) -> Result<(), DhtError> {
-        let dht = self.0.clone();
-        let topic = topic(id, now_ms / DAY_MS);
-        let announced = async move {
-            // Nodes without BEP 44 hand out their tokens only in this search.
-            dht.get_peers(topic).count().await;
-            dht.announce_peer(topic, Some(port)).await
-        };
-        // The library panics if its thread has died. A task of its own turns that into an error.
-        tokio::spawn(timeout(DEADLINE, announced)).await.map_err(failed)?.map_err(failed)?.map(drop).map_err(failed)
+        announcing::find_keepers(self, topic(id, now_ms / DAY_MS), port).await.map(drop)
     }
 
-    /// A few public addresses that were announced for this id. It allows for clocks that are a day apart.
+    /// The nodes that are nearest to a topic, the nearest first. Some may not answer.
+    async fn nearest(&self, topic: Id) -> Result<Vec<SocketAddrV4>, DhtError> {
+        let dht = self.0.clone();
+        // The library panics if its thread has died. A task of its own turns that into an error.
+        let search = tokio::spawn(timeout(DEADLINE, async move { dht.find_node(topic).await }));
+        Ok(search.await.map_err(failed)?.map_err(failed)?.iter().map(mainline::Node::address).collect())
+    }
+
+    /// A few public addresses that were announced for this id, the likeliest first. Clocks may be a day apart.
     pub async fn hints(id: [u8; 32], now_ms: u64) -> Result<Vec<SocketAddr>, DhtError> {
         let Self(dht) = Self::enter().await?;
         let today = now_ms / DAY_MS;
         let search = async move {
             let days = [today, today.saturating_sub(1), today + 1].map(|day| dht.get_peers(topic(&id, day)));
-            let mut answers = stream::select_all(days).take_until(Box::pin(sleep(DEADLINE)));
-            let mut found = BTreeSet::new();
-            while let Some(peers) = answers.next().await {
-                found.extend(peers.into_iter().filter(may_be_dialled).take(COLLECTED - found.len()));
-            }
-            found
+            stream::select_all(days).take_until(sleep(DEADLINE)).take(ANSWERS).collect().await
         };
-        let found = tokio::spawn(search).await.map_err(failed)?;
-        Ok(found.into_iter().map(SocketAddr::V4).sample(&mut rand::rng(), HINTS))
+        Ok(choose(tokio::spawn(search).await.map_err(failed)?, &mut rand::rng()))
     }
+}
+
+/// Half of the hints are what most nodes name, since a single node can invent any number of addresses. The others are
+/// drawn by chance, since anybody can announce false addresses to all nodes.
+fn choose(answers: Vec<Vec<SocketAddrV4>>, rng: &mut impl Rng) -> Vec<SocketAddr> {
+    let mut votes = BTreeMap::<_, usize>::new();
+    for address in answers.into_iter().flat_map(BTreeSet::from_iter).filter(may_be_dialled) {
+        *votes.entry(address).or_default() += 1;
+    }
+    let mut ranked = Vec::from_iter(votes);
+    ranked.shuffle(rng);
+    ranked.sort_by_key(|&(_, votes)| Reverse(votes));
+    if let Some(others) = ranked.get_mut(HINTS / 2..) {
+        others.shuffle(rng);
+    }
+    ranked.into_iter().take(HINTS).map(|(address, _)| address.into()).collect()
 }
 
 fn bootstrap_names() -> Vec<String> {
@@ -119,7 +136,32 @@ fn may_be_dialled(address: &SocketAddrV4) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+
     use super::*;
+
+    const CLUB: SocketAddrV4 = SocketAddrV4::new(std::net::Ipv4Addr::new(203, 0, 113, 7), 4701);
+
+    fn false_addresses(count: u16) -> Vec<SocketAddrV4> {
+        (1..=count).map(|port| SocketAddrV4::new([198, 51, 100, 1].into(), port)).collect()
+    }
+
+    #[test]
+    fn what_two_nodes_name_comes_before_all_that_one_node_invents_or_repeats() {
+        let answers = vec![false_addresses(100).repeat(3), vec![CLUB], vec![CLUB]];
+        for seed in 0..50 {
+            let hints = choose(answers.clone(), &mut StdRng::seed_from_u64(seed));
+            assert_eq!((hints[0], hints.len()), (CLUB.into(), HINTS), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn addresses_that_all_nodes_name_do_not_hide_the_club_from_every_search() {
+        let answers = [vec![false_addresses(12); 8], vec![vec![CLUB]]].concat();
+        let finds = |seed: &u64| choose(answers.clone(), &mut StdRng::seed_from_u64(*seed)).contains(&CLUB.into());
+        assert!((0..100).filter(finds).count() > 25);
+    }
 
     #[test]
     fn no_hint_leads_into_a_private_network() {

@@ -138,7 +138,17 @@ fn set(status: &mut StatusReply) -> &mut HolderSet {
 }
 
 #[track_caller]
+/// A member gets the same answer in both front ends, and on the page no command, id or word of an operator.
+fn is_plain_on_the_page(world: &World) {
+    let MemberVerdict { at_terminal, on_page } = MemberVerdict::of(&world.table, world.heard(), None, VAULT);
+    assert_eq!((on_page.answer, on_page.advice.is_some()), (at_terminal.answer, at_terminal.advice.is_some()));
+    let said = on_page.reason + &on_page.advice.map(|advice| advice.text).unwrap_or_default();
+    let words = ["potluck ", "vault", "zone", "node"].map(String::from);
+    assert!(!words.into_iter().chain(world.ids.iter().map(NodeId::short)).any(|word| said.contains(&word)), "{said}");
+}
+
 fn expect(cases: impl IntoIterator<Item = (World, &'static str)>) {
+    let cases = cases.into_iter().inspect(|(world, _)| is_plain_on_the_page(world));
     for (number, (world, expected)) in cases.into_iter().enumerate() {
         let said = world.said();
         assert!(said.starts_with(expected), "case {number}: {said}\ninstead of: {expected}");

@@ -1,10 +1,11 @@
-//! Picks the answer that the findings allow, and says it in the words of a vault's user.
+//! Picks the answer that the findings allow, and says it in the words of its reader.
 
 use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
 use super::entrances::Entrances;
 use super::findings::{Amount, Findings};
+use super::wording::{Advice, Cure, Wording};
 use super::{Answer, Stripes, Verdict};
 use crate::human::{many, rough};
 use crate::id::{NodeId, VaultId};
@@ -15,111 +16,122 @@ use crate::short::Reason;
 const NAMED: usize = 6;
 
 const BRING_BACK: &str = "Bring machines back, or check the network.";
+const SWITCH_ON: &str = "Ask your friends to switch their machines on, and check your own connection.";
 
 const SHUT: &str = "no machine that is up can be reached from outside its home, so backups and restores may fail";
+
+/// Who reads a verdict.
+#[derive(Clone, Copy)]
+pub(super) struct Reader {
+    /// The findings are about the reader's own vault.
+    pub owns: bool,
+    /// The reader has no terminal, and knows neither ids nor zones nor vaults.
+    pub is_on_page: bool,
+}
+
+impl Reader {
+    pub(super) const OPERATOR: Self = Self { owns: false, is_on_page: false };
+}
 
 struct Case<'a> {
     cluster: &'a Cluster<'a>,
     found: &'a Findings,
     stripes: &'a Stripes,
-    /// The findings are about the reader's own vault.
-    is_own: bool,
+    reader: Reader,
+}
+
+/// The verdict for whoever runs the cluster.
+pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
+    wording(cluster, found, Reader::OPERATOR).into()
 }
 
 /// The first rule that applies gives the verdict.
-pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
-    verdict_for(cluster, found, false)
-}
-
-/// The same, for the owner of the data if it `is_own`.
-pub(super) fn verdict_for(cluster: &Cluster<'_>, found: &Findings, is_own: bool) -> Verdict {
-    let (stripes, case) = (&cluster.stripes, Case { cluster, found, stripes: &cluster.stripes, is_own });
-    let unknown = |why: &str, advice| {
-        said(Answer::Unknown, format!("Not known: {why}.{}", case.last_count()), Some(advice), None)
-    };
-    let careful =
-        |why: &str, advice: &str, spare| said(Answer::Careful, format!("Careful: {why}."), Some(advice), spare);
+pub(super) fn wording(cluster: &Cluster<'_>, found: &Findings, reader: Reader) -> Wording {
+    let stripes = &cluster.stripes;
+    let case = Case { cluster, found, stripes, reader };
+    let unknown =
+        |why: &str, advice| Wording::new(Answer::Unknown, format!("{why}.{}", case.last_count()), Some(advice), None);
+    let careful = |why: &str, advice, spare| Wording::new(Answer::Careful, format!("{why}."), Some(advice), spare);
     if let Some(amount) = &found.unreadable {
         return case.unreadable(amount);
     }
     match found.spare {
-        _ if stripes.silent == stripes.members => unknown("no machine answers", BRING_BACK),
+        _ if stripes.silent == stripes.members => unknown("no machine answers", case.bring_back()),
         _ if !found.hiding.is_empty() => unknown(
             &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
-            "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each vault.",
+            case.advise(
+                "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
+                 vault.",
+                "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
+            ),
         ),
         Some(..0) => {
-            unknown("so many machines have just gone or restarted that some data may be unreadable", BRING_BACK)
+            unknown("so many machines have just gone or restarted that some data may be unreadable", case.bring_back())
         }
         // "Not known yet" would end with code 0, and so be better than Careful.
-        Some(0) if found.is_counting => {
-            unknown("machines have just found each other, and some data may be unreadable", "Ask again in a moment.")
-        }
+        Some(0) if found.is_counting => unknown(
+            "machines have just found each other, and some data may be unreadable",
+            case.advise("Ask again in a moment.", "This page asks again in a moment."),
+        ),
         Some(0) => case.thin(0),
-        _ if found.is_counting => Verdict::pending("the machines are still counting what they hold"),
+        _ if found.is_counting => {
+            let advice = case.advise("Ask again in a moment.", "This page asks again in a moment.");
+            Wording::pending("the machines are still counting what they hold", advice)
+        }
         Some(1) if cluster.is_thin(found) => case.thin(1),
-        spare if case.is_shut() => careful(&case.shut(), &case.how_to_open(), spare),
-        spare if !cluster.majority => careful(&format!("{}, so backups may fail", case.minority()), BRING_BACK, spare),
-        _ if stripes.malformed > 0 => careful("some data cannot be repaired", remedy(Reason::Malformed), None),
+        spare if case.is_shut() => careful(&case.shut(), case.how_to_open(), spare),
+        spare if !cluster.majority => {
+            careful(&format!("{}, so backups may fail", case.minority()), case.bring_back(), spare)
+        }
+        _ if stripes.malformed > 0 => careful("some data cannot be repaired", case.remedy(Reason::Malformed), None),
         spare if !found.without_quorum.is_empty() => {
-            careful(&format!("{}. What is stored can still be read", case.no_backups()), BRING_BACK, spare)
+            careful(&format!("{}. What is stored can still be read", case.no_backups()), case.bring_back(), spare)
         }
         Some(spare) => case.safe(spare),
-        None => said(Answer::Yes, "Yes. Nothing is stored yet.".into(), None, None),
+        None => Wording::new(Answer::Yes, "Nothing is stored yet.".into(), None, None),
     }
 }
 
-fn said(answer: Answer, text: String, advice: Option<&str>, spare: Option<i64>) -> Verdict {
-    let may_fail = spare.and_then(|spare| spare.try_into().ok());
-    Verdict { answer, text, advice: advice.map(String::from), may_fail, counting: false }
-}
-
 impl Case<'_> {
-    fn unreadable(&self, amount: &Amount) -> Verdict {
+    fn advise(&self, at_terminal: &str, on_page: &str) -> Advice {
+        Advice { text: if self.reader.is_on_page { on_page } else { at_terminal }.into(), cure: None }
+    }
+
+    fn bring_back(&self) -> Advice {
+        self.advise(BRING_BACK, SWITCH_ON)
+    }
+
+    fn unreadable(&self, amount: &Amount) -> Wording {
         let (found, needed) = (self.found, self.found.needed as usize);
         let awaited = &found.awaited;
         let (names, verb) = (self.names(awaited), if needed == 1 { "is" } else { "are" });
-        let bring = "Bring machines back. 'potluck check' names the files.";
+        let bring = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
         let (until, advice) = if awaited.len() < needed {
-            (", as too many of its pieces are lost".into(), "'potluck check' names the files: back them up again.")
+            let advice = self.advise(
+                "'potluck check' names the files: back them up again.",
+                "Keep your files as they are: the next backups store again what you still have.",
+            );
+            (", as too many of its pieces are lost".into(), advice)
         } else if awaited.len() == needed {
             (format!(" until {names} {verb} back"), bring)
         } else {
             (format!(" until at least {} of these machines {verb} back: {names}", number(needed)), bring)
         };
-        let text =
-            format!("No: {} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
-        said(Answer::No, text, Some(advice), Some(0))
+        let reason = format!("{} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
+        Wording::new(Answer::No, reason, Some(advice), Some(0))
     }
 
-    fn thin(&self, spare: i64) -> Verdict {
+    fn thin(&self, spare: i64) -> Wording {
         let amount = self.amount(&self.found.weakest);
         // A machine that is away may still have the rest.
         let fate = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
+            0 if self.reader.is_on_page && self.cluster.away.is_empty() => {
+                format!("if one machine fails, {amount} {fate}")
+            }
             0 => format!("if one more machine fails, {amount} {fate}"),
+            _ if self.reader.is_on_page => format!("if two more machines fail, {amount} {fate}"),
             _ => format!("one more machine may fail, after that {amount} {fate}"),
-        };
-        let advice = match (self.cluster.stuck, self.repair()) {
-            _ if self.is_shut() => self.how_to_open(),
-            (Some(reason), _) => self.remedy(reason).into(),
-            (None, Some(repair)) => format!("Keep the machines on while {repair}."),
-            (None, None) if !self.cluster.away.is_empty() => BRING_BACK.into(),
-            (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
-                "Keep the machines on, so that repair can begin.".into()
-            }
-            (None, None) if self.stripes.members == 1 => {
-                "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault recode \
-                 --prune' spreads the older data."
-                    .into()
-            }
-            (None, None) if self.is_own => {
-                "Run 'potluck vault recode --prune'. If that changes nothing, add machines first.".into()
-            }
-            (None, None) => {
-                "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first."
-                    .into()
-            }
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
         let also = if self.is_shut() {
@@ -129,35 +141,101 @@ impl Case<'_> {
         } else {
             String::new()
         };
-        let text = format!("Careful: {risk}.{}{away}{also}{}", self.owners(&self.found.weakest), self.caveat());
-        said(Answer::Careful, text, Some(&advice), Some(spare))
+        let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.found.weakest), self.caveat());
+        Wording::new(Answer::Careful, reason, Some(self.how_to_thicken()), Some(spare))
     }
 
-    fn safe(&self, spare: i64) -> Verdict {
-        let yes = match (self.cluster.stuck, self.repair()) {
+    fn how_to_thicken(&self) -> Advice {
+        const SPREADS: &str =
+            "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
+        match (self.cluster.stuck, self.repair()) {
+            _ if self.is_shut() => self.how_to_open(),
+            (Some(reason), _) => self.remedy(reason),
+            (None, Some(repair)) => Advice { text: format!("Keep the machines on while {repair}."), cure: None },
+            (None, None) if !self.cluster.away.is_empty() => self.bring_back(),
+            (None, None) if self.stripes.queued > 0 || !self.cluster.replaced.is_empty() => {
+                Advice { text: "Keep the machines on, so that repair can begin.".into(), cure: None }
+            }
+            (None, None) if self.stripes.members == 1 => self
+                .advise(
+                    "One machine cannot keep a spare copy: add machines with 'potluck invite'. Then 'potluck vault \
+                     recode --prune' spreads the older data.",
+                    "One machine cannot keep a spare copy. Invite a friend.",
+                )
+                .by(Cure::Invite),
+            (None, None) if self.reader.owns => {
+                self.advise("Run 'potluck vault recode --prune'. If that changes nothing, add machines first.", SPREADS)
+            }
+            (None, None) => self.advise(
+                "Its owner should run 'potluck vault recode --prune'. If that changes nothing, add machines first.",
+                SPREADS,
+            ),
+        }
+    }
+
+    fn safe(&self, spare: i64) -> Wording {
+        let repair = match (self.cluster.stuck, self.repair()) {
             // All machines have a shard: one has left a stripe that was as wide as the cluster.
-            (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => "Yes".into(),
-            (Some(_), _) => "Yes, but repair cannot go on".into(),
-            (None, Some(repair)) => format!("Yes, and {repair}"),
-            (None, None) => "Yes".into(),
+            (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
+            (Some(_), _) => Some("but repair cannot go on".into()),
+            (None, Some(repair)) if self.reader.is_on_page => Some(repair),
+            (None, repair) => repair.map(|repair| format!("and {repair}")),
         };
-        let text = match self.away() {
-            Some(away) => format!("{yes}. {away}; {} more may fail.", number(spare as usize)),
-            None => format!("{yes}. Any {} may fail.", counted(spare as usize, "machine")),
+        let margin = match self.away() {
+            Some(away) => format!("{away}; {} more may fail.", number(spare as usize)),
+            None if self.reader.is_on_page => {
+                format!("Your backups survive the loss of {}.", counted(spare as usize, "machine"))
+            }
+            None => format!("Any {} may fail.", counted(spare as usize, "machine")),
         };
-        let advice = self.cluster.stuck.map(|reason| self.remedy(reason).into()).or_else(|| self.one_entrance());
-        said(Answer::Yes, text + &self.zones(), advice.as_deref(), Some(spare))
+        let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.one_entrance());
+        let wording = Wording::new(Answer::Yes, margin + &self.zones(), advice, Some(spare));
+        match repair {
+            Some(repair) => wording.qualified(&repair),
+            None => wording,
+        }
     }
 
     /// What helps repair. While every machine is up, none can be brought back.
-    fn remedy(&self, reason: Reason) -> &'static str {
+    fn remedy(&self, reason: Reason) -> Advice {
+        let are_all_up = self.cluster.away.is_empty();
         match reason {
-            Reason::TooFewShards if self.cluster.away.is_empty() => "'potluck check' tells whether files are affected.",
-            Reason::TooFewNodes if self.cluster.away.is_empty() => {
-                "To replace the spare copies of a machine that has gone, add one."
-            }
-            Reason::CutOff if self.cluster.away.is_empty() => "Some machines miss each other: check the network.",
-            _ => remedy(reason),
+            Reason::TooFewShards if are_all_up => self.advise(
+                "'potluck check' tells whether files are affected.",
+                "The nightly checks find out whether files are affected.",
+            ),
+            Reason::TooFewNodes if are_all_up => self
+                .advise(
+                    "To replace the spare copies of a machine that has gone, add one.",
+                    "The club needs one more machine, to replace the spare copies of one that has gone.",
+                )
+                .by(Cure::Invite),
+            Reason::CutOff if are_all_up => self.advise(
+                "Some machines miss each other: check the network.",
+                "Some machines cannot reach each other. Under Club, each member can test the own machine.",
+            ),
+            Reason::Full => self
+                .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
+                .by(Cure::GiveSpace),
+            Reason::Quota => self.advise(
+                "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
+                "Some machines run an old Potluck, which stops the repair. Ask their owners to upgrade.",
+            ),
+            Reason::TooFewNodes => self
+                .advise(
+                    "Repair needs more machines: bring some back, or add some.",
+                    "Repair needs more machines. Have some switched on, or have a friend invited.",
+                )
+                .by(Cure::Invite),
+            Reason::Malformed => self.advise(
+                "A faulty program stored some data: back up the files again that 'potluck check' names.",
+                "A faulty program has stored that data. Upgrade Potluck on your computers, and back up again.",
+            ),
+            Reason::Unknown => self.advise(
+                "Repair stops for a reason that this version does not know: update it.",
+                "Repair has stopped for a reason that this Potluck does not know. Upgrade it.",
+            ),
+            Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => self.bring_back(),
         }
     }
 
@@ -166,6 +244,8 @@ impl Case<'_> {
         let zones = self.found.vital.iter().map(|zone| format!("'{}'", zone.escape_debug()));
         let which = match self.found.vital.len() {
             0 => return String::new(),
+            1 if self.reader.is_on_page => "the home",
+            _ if self.reader.is_on_page => "one of the homes",
             1 => "the zone",
             _ => "one of the zones",
         };
@@ -178,10 +258,10 @@ impl Case<'_> {
         let lacking = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
         let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
         // In a small cluster, all vaults have the same replicas.
-        let whose = if self.is_own || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
+        let whose = if self.reader.owns || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
             String::new()
         } else {
-            format!(" of {}", counted(quorums.len(), "vault"))
+            format!(" of {}", counted(quorums.len(), if self.reader.is_on_page { "member" } else { "vault" }))
         };
         let verb = if lacking == 1 { "is" } else { "are" };
         let names = self.names(&away);
@@ -200,21 +280,36 @@ impl Case<'_> {
         format!("{SHUT}{away}")
     }
 
-    fn how_to_open(&self) -> String {
-        let open = "open a port for another machine: 'potluck node doctor' says how.";
-        match &self.cluster.entrances {
-            Entrances::Shut(absent) if !absent.is_empty() => format!("Bring {} back, or {open}", self.names(absent)),
-            _ => "Open a port for a machine: 'potluck node doctor' says how.".into(),
-        }
+    fn how_to_open(&self) -> Advice {
+        let advice = match &self.cluster.entrances {
+            Entrances::Shut(absent) if !absent.is_empty() => {
+                let names = self.names(absent);
+                self.advise(
+                    &format!("Bring {names} back, or open a port for another machine: 'potluck node doctor' says how."),
+                    &format!("Have {names} switched on, or let your friends reach another machine."),
+                )
+            }
+            _ => self.advise(
+                "Open a port for a machine: 'potluck node doctor' says how.",
+                "Let your friends reach one of the machines.",
+            ),
+        };
+        advice.by(Cure::OpenPort)
     }
 
     /// A warning if one machine's failure would keep everybody out.
-    fn one_entrance(&self) -> Option<String> {
+    fn one_entrance(&self) -> Option<Advice> {
         let Entrances::One(node) = self.cluster.entrances else { return None };
-        Some(format!(
-            "Only {} can be reached from outside: while it is away, a machine that starts cannot find the others. Open \
-             a port for a second machine: 'potluck node doctor' says how.",
-            self.names([&node])
+        let name = self.names([&node]);
+        Some(self.advise(
+            &format!(
+                "Only {name} can be reached from outside: while it is away, a machine that starts cannot find the \
+                 others. Open a port for a second machine: 'potluck node doctor' says how."
+            ),
+            &format!(
+                "Only {name} can be reached from other homes. While it is off, a new computer cannot find the \
+                 club. It helps if any other member chooses “Set the address” under Club."
+            ),
         ))
     }
 
@@ -259,6 +354,7 @@ impl Case<'_> {
             bytes => rough(bytes),
         };
         match amount.vaults.len() {
+            _ if self.reader.is_on_page => bytes,
             0 => bytes,
             vaults => format!("{bytes} of {}", counted(vaults, "vault")),
         }
@@ -269,10 +365,11 @@ impl Case<'_> {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.owner_name(vault) {
             Some(name) => name.escape_debug().to_string(),
+            None if self.reader.is_on_page => "another member".into(),
             None => format!("the vault {}", vault.short()),
         };
         let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
-        if self.is_own || owners.is_empty() || table.vaults().count() == 1 {
+        if self.reader.owns || owners.is_empty() || table.vaults().count() == 1 {
             return String::new();
         }
         format!(" It belongs to {}.", list(owners.into_iter().collect()))
@@ -285,7 +382,10 @@ impl Case<'_> {
     }
 
     fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
-        let label = |node: &NodeId| self.cluster.labels.get(node).cloned().unwrap_or_else(|| node.short());
+        let label = |node: &NodeId| match self.reader.is_on_page {
+            true => self.cluster.table.plain_label(node),
+            false => self.cluster.labels.get(node).cloned().unwrap_or_else(|| node.short()),
+        };
         list(nodes.into_iter().map(label).collect())
     }
 }
@@ -305,17 +405,6 @@ fn list(mut names: Vec<String>) -> String {
     names.extend((count > NAMED).then(|| format!("{} more", count - NAMED)));
     let last = names.pop().unwrap_or_default();
     if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
-}
-
-fn remedy(reason: Reason) -> &'static str {
-    match reason {
-        Reason::Full => "Repair needs room: ask for more space.",
-        Reason::Quota => "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
-        Reason::TooFewNodes => "Repair needs more machines: bring some back, or add some.",
-        Reason::Malformed => "A faulty program stored some data: back up the files again that 'potluck check' names.",
-        Reason::Unknown => "Repair stops for a reason that this version does not know: update it.",
-        Reason::CutOff | Reason::TooFewShards | Reason::Away | Reason::Repairing => BRING_BACK,
-    }
 }
 
 fn number(count: usize) -> String {

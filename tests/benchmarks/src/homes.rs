@@ -1,5 +1,6 @@
 //! Backups, restores and repair among homes, at the defaults and beside what their lines allow. Time is virtual.
 
+pub(super) mod mounting;
 pub(super) mod reading;
 pub(super) mod writing;
 

@@ -68,6 +68,7 @@ const BENCHES: &[Bench] = &[
     ("family-copy", family::copy),
     ("family-files", family::files),
     ("mount", mount::run),
+    ("mount-line", homes::mounting::run),
     ("gateway", gateway::run),
 ];
 

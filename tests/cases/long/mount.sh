@@ -11,6 +11,12 @@ case_many_random_operations() {
     done
 }
 
+case_many_travels() {
+    vault 3 --scheme 1+1
+    second_device
+    for seed in $(seeds); do trial travels "$seed" 240; done
+}
+
 case_many_kills() {
     vault
     for seed in $(seeds); do trial killed "$seed" 1000; done
@@ -95,8 +101,9 @@ case_calls_that_need_the_cluster_fail_until_it_is_back() {
     echo 1 >m/b
     killed node1
     echo 2 >m/b
-    for command in "cat m/a" "sync m/b"; do
-        ends 1 timeout 60 $command
+    # Only the first call waits for the cluster.
+    for command in "130 cat m/a" "2 sync m/b"; do
+        ends 1 timeout $command
         says 'Input/output error'
     done
     start 1

@@ -107,3 +107,29 @@ case_a_gift_from_page_to_page() {
     does bob receive "$(does ann give Holiday bob)"
     diff -r home/ann/Documents/Holiday home/bob/Gifts/Holiday
 }
+
+case_a_theft_from_page_to_page() {
+    club
+    cat_is_lost
+    browses kate robbed "$(words cat)" "$(outside ann)"
+    does ann shutOut cat "$(<home/ann/sheet.txt.cluster)"
+}
+
+case_a_theft_of_the_sheet_too_leads_to_new_words() {
+    local fresh
+    club
+    cat_is_lost
+    browses kate robbedWithKey "$(words cat)" "$(outside ann)" "$(<home/ann/sheet.txt.cluster)"
+    has_backup kate
+    fresh=$(browses kate newWords "$(words cat)" "$(at ann potluck invite cat)")
+    same "$(browses kate newWords "$(words cat)")" "$fresh"
+    ends 0 at kate potluck snapshots
+    says cat-pc
+    silent at kate potluck snapshots --json --vault default
+    eventually eval "grep 'safe? Yes' <(at kate potluck status)"
+    grep 'does not have the words' <(at kate potluck status)
+    loses kate
+    house lisa
+    at lisa potluck vault recover --yes --no-passphrase --at "$(outside ann)" --sheet - <<<"$fresh"
+    same "$(at lisa potluck dump latest "$here/home/kate/Documents/letter.txt")" 'Dear all'
+}

@@ -86,7 +86,11 @@ case_a_nas_joins_is_recreated_and_is_replaced() {
     browses recovers "$(<words.txt)" "$(outside ann)"
     diff -r --exclude=docker first/volume1 second/volume1
     same "$(stat -c '%u %g %a' second/volume1/homes/dan/letter)" '1026 100 600'
+    # The recovery ends with one backup, and the set-up has asked for no second one.
     eventually snapshots 3
+    eventually grep_status 'works next'
+    [ ! -e second/$KEPT/keys/.agent/now-default ]
+    snapshots 3
 
     # The container outlives a leave, and is ready for the next club.
     inside join "$(at ann potluck invite dan)" --yes --no-backup --words - <words.txt

@@ -6,8 +6,11 @@ source "$cases/systemd.bash"
 case_from_an_invitation_to_the_first_backup() {
     club
     does ann invite dan >letter
+    does ann cancel dan
     house dan
     has dan Photos/cat.jpg cat
+    browses dan refused "$(<letter)" 'invite was cancelled'
+    does ann invite dan >letter
     has dan Downloads/film film
     browses dan invited "$(<letter)"
     # The tab was closed at the sheet.

@@ -1,8 +1,9 @@
-//! A router's answers in PCP, NAT-PMP, SSDP and UPnP. Only bytes are parsed; no socket is opened.
+//! A router's answers in PCP, NAT-PMP, SSDP and UPnP, and a DHT node's. Only bytes are parsed; no socket is opened.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use potluck_node::network::mapping::{parse_pcp, parse_upnp};
+use potluck_proto::transport::dht::token_in;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
@@ -11,7 +12,7 @@ pub fn run(data: &[u8]) {
 
 /// Runs every parser for both IP versions. Returns whether any accepted the bytes.
 pub(crate) fn parse(data: &[u8]) -> bool {
-    let mut accepted = false;
+    let mut accepted = token_in(data).is_some();
     for own in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
         let (requests, has_value) = parse_upnp(own, data);
         for request in &requests {

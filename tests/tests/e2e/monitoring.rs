@@ -202,7 +202,7 @@ fn every_place_gives_the_same_true_answer() -> Result<()> {
     until("table of machines", Instant::now(), || {
         let rows = watch.panel("Machines")?;
         let away = rows.iter().map(|row| &row["metric"]).filter(|row| row["state"] == "away");
-        ensure!(rows.len() == 7 && away.map(|row| &row["name"]).eq(["\"attic\""]), "{rows:?}");
+        ensure!(rows.len() == 7 && away.map(|row| &row["machine"]).eq(["attic"]), "{rows:?}");
         Ok(())
     });
 

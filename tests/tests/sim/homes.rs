@@ -1,6 +1,7 @@
 //! A good neighbour: what backups, restores and repair cost the homes' lines and disks, with the defaults.
 
 mod idle;
+mod mount;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;

@@ -1,4 +1,4 @@
-//! The promises of README.md: one test for each, under the name that the README gives it.
+//! The promises of the manual's reference/promises.md: one test for each, under the name that the page gives it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -390,24 +390,24 @@ fn a_thief_can_be_locked_out() {
     });
 }
 
-mod readme {
-    /// Whether the README's numbered promises name exactly the top-level tests of `source`, in order.
-    fn agree(readme: &str, source: &str) -> bool {
-        let section = readme.lines().skip_while(|line| *line != "## Promises").skip(1);
-        let items = section.take_while(|line| !line.starts_with('#')).filter(|line| line.starts_with(char::is_numeric));
+mod page {
+    /// Whether the page's numbered promises name exactly the top-level tests of `source`, in order.
+    fn agree(page: &str, source: &str) -> bool {
+        let items = page.lines().filter(|line| line.starts_with(char::is_numeric));
         let tests = source.split("\n#[test]\nfn ").skip(1).map(|test| test.split('(').next());
         items.map(|item| item.split('`').nth(1)).eq(tests)
     }
 
     #[test]
     fn each_promise_has_its_test_and_each_test_its_promise() {
-        let (readme, source) = (include_str!("../../../README.md"), include_str!("promises.rs"));
-        assert!(agree(readme, source), "README.md and this file list different promises");
+        let (page, source) =
+            (include_str!("../../../client/manual/reference/promises.md"), include_str!("promises.rs"));
+        assert!(agree(page, source), "promises.md and this file list different promises");
 
         // The check can fail.
-        assert!(!agree(&readme.replace("\n8. `", "\n8. `renamed_"), source));
-        assert!(!agree(&readme.replace("\n8. ", "\n8. An untested promise.\n9. "), source));
-        assert!(!agree(readme, &format!("{source}\n#[test]\nfn unlisted() {{}}")));
-        assert!(!agree(readme, &source.replacen("\n#[test]\n", "\n#[test]\n#[ignore]\n", 1)));
+        assert!(!agree(&page.replace("\n8. `", "\n8. `renamed_"), source));
+        assert!(!agree(&page.replace("\n8. ", "\n8. An untested promise.\n9. "), source));
+        assert!(!agree(page, &format!("{source}\n#[test]\nfn unlisted() {{}}")));
+        assert!(!agree(page, &source.replacen("\n#[test]\n", "\n#[test]\n#[ignore]\n", 1)));
     }
 }

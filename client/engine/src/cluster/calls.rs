@@ -132,6 +132,8 @@ pub(super) struct Calls {
     ended: Notify,
     /// See [`super::Cluster::read_gifts`].
     pub(super) reads_gifts: AtomicBool,
+    /// See [`super::Cluster::spare_absent_nodes`].
+    pub(super) spares_absent: AtomicBool,
 }
 
 impl Calls {
@@ -148,6 +150,7 @@ impl Calls {
             stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
             ended: Notify::new(),
             reads_gifts: AtomicBool::new(false),
+            spares_absent: AtomicBool::new(false),
         }
     }
 
@@ -296,6 +299,10 @@ impl Calls {
         let Some(peer) = self.members.peer(&node) else {
             return Err(CallError::Unreachable { peer: node.into(), reason: "its address is not known".into() });
         };
+        let is_read = matches!(request, request::Kind::GetShard(_) | request::Kind::HaveShards(_));
+        if is_read && self.spares_absent.load(Ordering::Relaxed) && self.members.is_down(&node) {
+            return Err(CallError::Unreachable { peer: node.into(), reason: "it is known to be away".into() });
+        }
         let lane = self.lane(node);
         let until = Instant::now() + deadline;
         let Ok(Ok(turn)) = timeout_at(until, lane.turn.acquire()).await else {

@@ -8,6 +8,7 @@ mod shards;
 
 use std::ops::Range;
 use std::sync::LazyLock;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -43,6 +44,16 @@ pub enum Proof {
 }
 
 impl Cluster {
+    /// While this holds, a read asks no node that is known to be down, and makes no second attempt. So it fails at once
+    /// without the line. The caller must look for the nodes' return itself.
+    pub(crate) fn spare_absent_nodes(&self, spares: bool) {
+        self.calls.spares_absent.store(spares, Ordering::Relaxed);
+    }
+
+    pub(super) fn tries_twice(&self) -> bool {
+        !self.calls.spares_absent.load(Ordering::Relaxed)
+    }
+
     /// Reads a range of a stripe's data.
     pub async fn read(&self, stripe: StripeId, range: Range<u64>) -> Result<Bytes, ReadError> {
         self.read_pieces(stripe, range, Proof::Now).await.map(StripeBytes::join)
@@ -82,7 +93,7 @@ impl Cluster {
                 return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
             }
             let mut gathered = self.gather(ticket, &header, range.clone(), false).await;
-            if matches!(gathered, Err(ReadError::Unreadable { .. })) {
+            if matches!(gathered, Err(ReadError::Unreadable { .. })) && self.tries_twice() {
                 tokio::time::sleep(self.calls.jitter(PAUSE)).await;
                 self.try_refresh().await;
                 gathered = self.gather(ticket, &header, range.clone(), true).await;
@@ -165,6 +176,12 @@ pub struct StripeBytes(Vec<Bytes>);
 impl From<Bytes> for StripeBytes {
     fn from(bytes: Bytes) -> Self {
         Self(vec![bytes])
+    }
+}
+
+impl FromIterator<Self> for StripeBytes {
+    fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
+        Self(parts.into_iter().flat_map(|part| part.0).collect())
     }
 }
 

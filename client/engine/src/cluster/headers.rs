@@ -70,12 +70,14 @@ impl Cluster {
         if let Some(header) = self.probe_all(stripe, wanted, false).await {
             return Ok(header);
         }
+        let not_found = || ReadError::NotFound { stripe, asked: self.members().view().holders().len() };
+        if !self.tries_twice() {
+            return Err(not_found());
+        }
         // Retry with a fresh member table, since nodes come and go.
         tokio::time::sleep(self.calls.jitter(PAUSE)).await;
         self.try_refresh().await;
-        self.probe_all(stripe, wanted, true)
-            .await
-            .ok_or_else(|| ReadError::NotFound { stripe, asked: self.members().view().holders().len() })
+        self.probe_all(stripe, wanted, true).await.ok_or_else(not_found)
     }
 
     /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.

@@ -28,9 +28,6 @@ const SMALL: u32 = 1 << 20;
 /// Most helpers that are asked whether they are ready for one stripe, and the time for each answer.
 const ASKED: (usize, Duration) = (4, Duration::from_secs(5));
 
-/// These versions offer help, but send no time stamps. While they fill their uplinks, all that is sent to them crawls.
-const UNSTAMPED: [&str; 3] = ["potluck 0.3.", "potluck 0.4.", "potluck 0.5."];
-
 #[derive(Default)]
 pub(super) struct Helpers(Mutex<WriteSchedule>);
 
@@ -155,8 +152,8 @@ impl Cluster {
             let is_apart = !self.calls.is_relayed(node) && !self.calls.is_in_house(node);
             is_apart.then_some(Offer { node: *node, shards, round_trip })
         };
-        let is_older = |software: &str| UNSTAMPED.iter().any(|older| software.starts_with(older));
-        let stamps = |node: &&NodeId| view.table.record(node).is_some_and(|record| !is_older(&record.software));
+        // Versions before 0.6 send no time stamps. While they fill their uplinks, all that is sent to them crawls.
+        let stamps = |node: &&NodeId| view.table.record(node).is_some_and(|record| !record.is_older_than(6));
         view.up.iter().filter(helps).filter(stamps).filter_map(offer).collect()
     }
 

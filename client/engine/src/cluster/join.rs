@@ -13,7 +13,7 @@ use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
-use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken, ShortToken};
+use potluck_proto::invite::{CANCELLED, Claimed, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::{MemberTable, SignedRecord};
 use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer, look_up};
 use potluck_proto::wire::{self, Code, reply, request};
@@ -40,7 +40,7 @@ pub enum JoinError {
     /// No node knows the token's secret.
     #[error("the cluster does not know this invite: ask for a new one")]
     UnknownInvite,
-    /// The invite has expired, by the inviter's clock.
+    /// The invite has expired by the inviter's clock, or was cancelled.
     #[error("{0}")]
     ExpiredInvite(String),
     /// Another key has redeemed it.
@@ -320,7 +320,10 @@ fn members_of(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, Joi
 fn explain(error: &CallError, tried: usize) -> JoinError {
     match error.code() {
         Some(Code::InviteUnknown) => JoinError::UnknownInvite,
-        Some(Code::InviteUsed) => JoinError::UsedInvite,
+        Some(Code::InviteUsed) => match error {
+            CallError::Refused(refusal) if refusal.message == CANCELLED => JoinError::ExpiredInvite(CANCELLED.into()),
+            _ => JoinError::UsedInvite,
+        },
         Some(Code::ForeignCluster) => JoinError::ForeignCluster,
         Some(Code::NotFound) => JoinError::UnknownVault,
         Some(Code::Revoked) => JoinError::Revoked,

@@ -3,6 +3,8 @@
 //! `placing` decides which node gets which shard. This file makes the calls, with deadlines that grow with the shard's
 //! size, and watches for slow or silent nodes.
 
+mod locating;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -99,8 +101,8 @@ fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wir
     let why = refusal.map_or("; try again when more nodes are up".into(), |error| match error.code() {
         Code::Full => "; others have no space".into(),
         Code::Overloaded => "; others are busy".into(),
-        // Nodes use operators' terms, so translate them for the user.
-        _ => format!("; others refuse: {}", error.message.replace("stripe", "block").replace("shard", "piece")),
+        Code::Condemned => "; others refuse, as another device has just pruned that block".into(),
+        _ => format!("; others refuse: {}", error.message),
     });
     format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
 }

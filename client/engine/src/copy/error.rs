@@ -26,30 +26,25 @@ pub enum CopyError {
     #[error("these folders hold no complete state of the vault with these keys")]
     NoState,
     #[error(
-        "the disk with {name} is full. {KEPT}. Make room and run this again, or begin a new copy on a larger disk. \
-         If this copy was once complete, 'potluck copy {name} --free' deletes what your vault no longer has, \
-         unless the vault lacks data",
-        name = human::path(.0)
+        "{}. {KEPT}. Make room and run this again, or begin a new copy on a larger disk. If this copy was once \
+         complete, 'potluck copy {} --free' deletes what your vault no longer has, unless the vault lacks data",
+        self.cause(),
+        human::shell_word(.0)
     )]
     Full(PathBuf),
-    #[error(
-        "the disk with {} is too small for the vault, by at least {}. {KEPT}. Forget and prune old backups, or begin \
-         a new copy on a larger disk",
-        human::path(.0),
-        human::size(*.1)
-    )]
+    #[error("{}. {KEPT}. Forget and prune old backups, or begin a new copy on a larger disk", self.cause())]
     TooSmall(PathBuf, u64),
     #[error("{0}. The copy was freed, and may be incomplete until an update ends: run this again")]
     Freed(String),
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
     #[error(
-        "{} cannot be fetched now. {KEPT}, and what has come: run this again when more machines are up. \
+        "{}. {KEPT}, and what has come: run this again when more machines are up. \
          'potluck check' tells whether any data is lost",
-        human::count(*.0, "block")
+        self.cause()
     )]
     Lacking(u64),
-    #[error("the vault's newest state is not certain ({0}). {KEPT}")]
+    #[error("{}. {KEPT}", self.cause())]
     Uncertain(String),
     #[error(
         "the copy has backups that the cluster has lost, and does not take back ({0}). The copy was not changed: \
@@ -63,7 +58,7 @@ pub enum CopyError {
     GivenUp(String),
     #[error("the cluster lacks a state that they have")]
     Behind,
-    #[error("the disk with {} does not answer. {KEPT}", human::path(.0))]
+    #[error("{}. {KEPT}", self.cause())]
     Hangs(PathBuf),
     #[error("a disk with one of these folders does not answer")]
     Silent,
@@ -77,9 +72,22 @@ impl CopyError {
         }
     }
 
-    /// An update's error, without its promise that the copy is as it was.
-    pub(crate) fn after_freeing(why: &dyn std::error::Error) -> Self {
-        Self::Freed(why.to_string().split(&format!(". {KEPT}")).next().unwrap_or_default().into())
+    /// What has happened, without the promise that the copy is as it was.
+    pub(crate) fn cause(&self) -> String {
+        match self {
+            Self::Full(path) => format!("the disk with {} is full", human::path(path)),
+            Self::TooSmall(path, bytes) => {
+                format!(
+                    "the disk with {} is too small for the vault, by at least {}",
+                    human::path(path),
+                    human::size(*bytes)
+                )
+            }
+            Self::Lacking(blocks) => format!("{} cannot be fetched now", human::count(*blocks, "block")),
+            Self::Uncertain(why) => format!("the vault's newest state is not certain ({why})"),
+            Self::Hangs(path) => format!("the disk with {} does not answer", human::path(path)),
+            other => other.to_string(),
+        }
     }
 
     /// How work ends that fails for this reason.

@@ -20,23 +20,26 @@ pub struct Concern {
     pub advice: String,
 }
 
-/// Adds the worst concern to the verdict on what is `stored`. A loss makes it No. Otherwise only a Yes changes: any
-/// other answer is worse, or may hide a worse one.
+/// The worst concern, if it changes the verdict on what is `stored`. A loss makes that No. Otherwise only a Yes
+/// changes: any other answer is worse, or may hide a worse one.
+fn deciding(stored: Answer, problems: &[Problem]) -> Option<usize> {
+    let worst = problems.iter().position(|problem| problem.kind.policy().concern.is_some())?;
+    let is_new_loss = problems[worst].effect == Effect::No && stored != Answer::No;
+    (is_new_loss || stored == Answer::Yes).then_some(worst)
+}
+
 fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
-    let Some(worst) = problems.iter().find(|problem| problem.kind.policy().concern.is_some()) else { return stored };
+    let Some(worst) = deciding(stored.answer, problems).map(|at| &problems[at]) else { return stored };
     let advice = Some(worst.guidance());
     match worst.effect {
-        Effect::No if stored.answer != Answer::No => Verdict {
+        Effect::No => Verdict {
             answer: Answer::No,
             text: format!("No: {}.", worst.text),
             advice,
             may_fail: None,
             counting: false,
         },
-        _ if stored.answer == Answer::Yes => {
-            Verdict { answer: Answer::Careful, text: format!("Careful: {}.", worst.text), advice, ..stored }
-        }
-        _ => stored,
+        _ => Verdict { answer: Answer::Careful, text: format!("Careful: {}.", worst.text), advice, ..stored },
     }
 }
 
@@ -53,6 +56,15 @@ impl Status {
     #[must_use]
     pub fn answer(&self) -> Verdict {
         verdict(self.answer_on_stored(), &self.problems())
+    }
+
+    /// Which of its `problems` [`Status::answer`] names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn leading(&self, problems: &[Problem]) -> Option<usize> {
+        let is_on_stored =
+            |it: &Problem| matches!(it.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
+        deciding(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
     }
 
     /// The worse of [`Status::answer`] and the verdict on the whole cluster. Scripts and the exit code go by this.

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use potluck_proto::id::{Digest, VaultId};
 use potluck_proto::shares::Account;
-use potluck_proto::verdict::{Answer, Overview, State, Verdict};
+use potluck_proto::verdict::{Advice, Answer, Overview, State, Verdict};
 use tokio::time::Instant;
 
 pub use self::backups::Backups;
@@ -33,9 +33,11 @@ use self::room_loss::RoomLoss;
 use crate::archive::readable_snapshots;
 use crate::computers::{self, ComputerRecord};
 use crate::human;
+use crate::message::capital;
 use crate::session::{self, CatalogFault, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
 use crate::tasks::housekeeping::Chores;
 use crate::tasks::{Observer, TaskError, waiting};
+use crate::volume::conflicts::{NotedConflict, open_conflicts};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);
@@ -99,6 +101,7 @@ pub struct Status {
     pub(super) newcomers: Vec<Newcomer>,
     pub(super) outlook: ClubOutlook,
     pub(super) room_loss: Option<RoomLoss>,
+    pub(super) conflicts: Vec<NotedConflict>,
 }
 
 /// What is wrong with the vault as a whole.
@@ -165,7 +168,8 @@ impl Status {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
         if let Some(reports) = &self.reports {
-            self.outlook = ClubOutlook::of(reports, &session.cluster().members().table(), session.vault_id());
+            self.outlook =
+                ClubOutlook::of(reports, &session.cluster().members().table(), session.vault_id(), session.now_ms());
             self.room_loss = RoomLoss::find(session, reports);
         }
         self.sheet_doubt = session::outdated_sheet(session);
@@ -200,6 +204,7 @@ impl Status {
                 .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
         );
         self.computers = computers::list(session, &state, &kept).await?;
+        self.conflicts = open_conflicts(session.folder(), &session.reader(&state)).await;
         self.computer = Some(Computer::among(session, &state, &kept).await);
         self.backups = Some(backups);
         Ok(state)
@@ -244,13 +249,38 @@ impl Status {
         verdict
     }
 
+    /// The reason of [`Status::answer_on_stored`] in sentences for the page, and what to do.
+    pub(super) fn plain_on_stored(&self) -> (String, Option<&Advice>) {
+        match self.reports.as_ref().and_then(|reports| reports.worded.as_ref()).map(|worded| &worded.on_page) {
+            None => ("No machine of your club answers. Check this computer's connection.".into(), None),
+            Some(wording) if wording.answer == Answer::Yes && self.is_unread() => {
+                ("The machines miss nothing, but the list of your backups cannot be read now.".into(), None)
+            }
+            Some(wording) => (capital(&wording.reason), wording.advice.as_ref()),
+        }
+    }
+
+    /// The text of [`Status::answer_on_stored`], without a plain Yes before it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn line_on_stored(&self) -> String {
+        let stored = self.answer_on_stored();
+        match self.reports.as_ref().and_then(|reports| reports.worded.as_ref()).map(|worded| &worded.at_terminal) {
+            Some(wording) if stored.answer == Answer::Yes && !wording.is_qualified => wording.reason.clone(),
+            _ => stored.text,
+        }
+    }
+
+    fn is_unread(&self) -> bool {
+        self.vault.is_some() && (self.backups.is_none() || self.rolled_back)
+    }
+
     /// Adds what a verdict of the nodes means for this vault and this machine.
     fn for_this_member(&self, verdict: Option<&Verdict>) -> Verdict {
-        let is_unread = self.vault.is_some() && (self.backups.is_none() || self.rolled_back);
         let why = match verdict.cloned().zip(self.reports.as_ref()) {
             None => "the cluster cannot be asked from here",
             // Nodes do not miss data that all its holders have lost.
-            Some((verdict, _)) if verdict.answer == Answer::Yes && is_unread => {
+            Some((verdict, _)) if verdict.answer == Answer::Yes && self.is_unread() => {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
             Some((mut verdict, reports)) => {
@@ -306,6 +336,12 @@ impl Status {
     #[must_use]
     pub fn room_by_quota(&self) -> Option<u64> {
         Some(self.quota?.room(self.reports.as_ref()?.scheme))
+    }
+
+    /// The labels of the member's machines that publish their addresses on the DHT.
+    #[doc(hidden)]
+    pub fn machines_on_dht(&self) -> impl Iterator<Item = &str> {
+        self.outlook.on_dht.iter().map(String::as_str)
     }
 
     /// The time of the newest change that this device has seen. It needs neither a node nor the passphrase.

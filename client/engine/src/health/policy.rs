@@ -120,11 +120,13 @@ table! {
     Shrunk      "shrunk"      None     0     30        High     false  Shrunk    None;
     Recovered   "recovered"   None     0     30        High     false  Recovered None;
     Altered     "altered"     None     0     365       High     false  Rotten    None;
+    Conflict    "conflict"    None     0     365       High     false  Careful   None;
     Erased      "erased"      None     0     365       High     false  LeftOut   None;
     Cache       "cache"       None     0     365       High     false  LeftOut   None;
     NodeDown    "node-down"   None     6     7         High     false  Careful   None;
     NodeDisk    "node-disk"   None     0     7         High     false  Careful   None;
     NodeSpace   "node-space"  None     24    90        Normal   false  Club      None;
+    Dht         "dht"         None     0     365       Normal   false  Club      None;
     Room        "room"        None     0     7         High     false  Room      None;
     Thinning    "thinning"    None     0     7         High     false  Thinning  None;
     Adopted     "adopted"     None     0     21        Normal   false  Adopted   None;

@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use super::facts::Status;
 use super::policy::{OVERDUE_MS, ProblemKind};
-use super::problem::{Problem, Remedy, Witness};
+use super::problem::{Problem, Witness};
 use crate::human;
+use crate::message::Remedy;
+use crate::nightly::DAY_MS;
 use crate::session::VaultFolder;
 use crate::session::home::DEFAULT_VAULT;
 
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 22] = [
+const RULES: [(Witness, Rule); 23] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::remarks),
@@ -35,6 +37,7 @@ const RULES: [(Witness, Rule); 22] = [
     (Witness::Vault, stored::room),
     (Witness::Vault, computers::all),
     (Witness::Vault, computers::unsaved),
+    (Witness::Vault, backups::conflicts),
     (Witness::Vault, reminders::club),
     (Witness::Vault, club::machines),
     (Witness::Vault, club::thefts),
@@ -61,9 +64,14 @@ impl Status {
             list.problems.retain(|it| is_of_vault(it.kind) || it.kind == ProblemKind::Altered);
             list.witness = Witness::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
+                .plainly(format!("{} has replaced this computer.", human::name(retired.successor.as_bytes())))
                 .since(retired.since_ms)
                 .advise("What you change here is not backed up. If this computer gives space, let the new one give space first.")
                 .offer(Remedy::Leave);
+        }
+        let is_a_choice = |problem: &&mut Problem| matches!(problem.remedy, Remedy::ChooseScheme { .. });
+        for problem in list.problems.iter_mut().filter(is_a_choice).filter(|_| self.outlook.governs) {
+            problem.labelled("Choose safety or room");
         }
         self.local.dismissals.apply(&mut list.problems, self.now_ms);
         list.problems.sort_by_key(|problem| problem.kind);
@@ -90,6 +98,11 @@ impl ProblemList<'_> {
     fn has(&self, kinds: &[ProblemKind]) -> bool {
         self.problems.iter().any(|problem| kinds.contains(&problem.kind))
     }
+}
+
+/// A time of days, for the page.
+fn days(ms: u64) -> String {
+    human::count(ms / DAY_MS, "day")
 }
 
 /// The one rule for "overdue": the time since `last_ms` in words, if a backup should have followed. Some backups get

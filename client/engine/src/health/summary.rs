@@ -1,4 +1,5 @@
-//! Each kind of problem in two plain sentences, for a member who has no terminal.
+//! Each kind of problem in two plain sentences, for a member who has no terminal. A rule that knows names or figures
+//! puts its own sentences in their place.
 
 use super::policy::ProblemKind;
 
@@ -19,7 +20,7 @@ impl ProblemKind {
             Self::Theft => ["One of your computers has tried to delete data that you need.",
                 "It may be stolen or infected, so shut it out."],
             Self::Emptied => ["All your backups have been deleted.",
-                "If that was not meant, they can still come back."],
+                "If that was not meant, act now: they may still come back."],
             Self::Damaged => ["A test has found damage in your backups.", "See which files it concerns."],
             Self::Replaced => ["Another computer has replaced this one.", "What you change here is not backed up."],
             Self::Failing => ["The backup has failed for days.", "Connect any missing disk, and try again."],
@@ -58,6 +59,7 @@ impl ProblemKind {
             Self::Recovered => ["Some files have not come back as they last were.", "Look whether you miss any."],
             Self::Altered => ["A file has changed in a way that may be damage.",
                 "Its earlier version is kept too."],
+            Self::Conflict => ["Two computers changed the same file.", "Compare the two files, and then remove or rename that copy."],
             Self::Erased => ["Another computer has erased a path from this one's backups.",
                 "If it is still here and not left out, it is backed up again."],
             Self::Cache => ["A folder that may be your own is left out as a cache.",
@@ -68,6 +70,8 @@ impl ProblemKind {
                 "Check the disk's cable and free space, and replace it if this comes back."],
             Self::NodeSpace => ["Your disk has less room than you offer.",
                 "Only that much counts for your share. Free some space, or offer less."],
+            Self::Dht => ["Your club finds its machines through a public directory.",
+                "That helps when addresses change. Strangers can see a published address, but no names or files."],
             Self::Room => ["Your room runs short.", "Give more space, or keep less."],
             Self::Thinning => ["Deleted files will be kept for less than 90 days.", "That is because room is short."],
             Self::Adopted => ["The old backups of another computer will be thinned out.", "Its newest ones stay."],
@@ -78,7 +82,8 @@ impl ProblemKind {
                 "That is usually what you want."],
             Self::Behind => ["The newest backups may have been lost with a machine.",
                 "No room is freed until you decide to do without them."],
-            Self::Absent => ["A machine has been off for long. Is it gone for good?", "Ask its owner first."],
+            Self::Absent => ["A machine has been off for long.",
+                "Ask its owner whether it is gone for good. If it will come back, do nothing."],
             Self::LessRoom => ["Your room has become smaller.", "All that is stored stays."],
             Self::Spaceless => ["You give no space any more, so your share runs out.",
                 "Switch your machine on, or ask for a new invitation under your name."],
@@ -87,7 +92,7 @@ impl ProblemKind {
             Self::Scheme => ["The club's data could survive more losses.",
                 "That would cost room, so the founder decides."],
             Self::Departed => ["A member gives no space any more, but still takes some.",
-                "Ask that member first, and then let the founder decide."],
+                "Only the founder can delete them."],
             Self::Outdated => ["Some machines run an old Potluck.", "Ask their owners to upgrade."],
             Self::Sheet => ["The addresses on your recovery sheet are out of date.", "Print a new one."],
             Self::Friend => ["A friend's backups have stopped.", "That friend has asked that you are told."],

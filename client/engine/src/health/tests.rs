@@ -1,5 +1,6 @@
 //! Walks every kind of problem from its facts to the answer, the page's JSON, a notice, the ping and the metrics.
 
+mod wording;
 mod year;
 
 use potluck_proto::cert::MemberCert;
@@ -14,7 +15,7 @@ use potluck_proto::verdict::{Answer, MissingQuorum, Verdict};
 use potluck_proto::wire::{Short, StatusReply};
 use serde_json::{Value, json};
 
-use super::facts::outlook::{AbsentMachine, DepartedMember, FailingDisk, SmallDisk, StolenMachine};
+use super::facts::outlook::{AbsentMachine, DepartedMember, DhtChoice, FailingDisk, SmallDisk, StolenMachine};
 use super::facts::room_loss::{RoomLoss, RoomLossCause};
 use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
@@ -26,6 +27,13 @@ use crate::tasks::deletions::LargeDeletion;
 
 const NOW: u64 = 20_000 * DAY_MS;
 const LAST_WEEK: u64 = NOW - 5 * DAY_MS;
+
+/// Of members and machines. It has a space, looks like an id, and would turn the text around.
+const NAME: &str = "Wedding 20240714\u{202e}";
+
+fn shown() -> String {
+    crate::human::name(NAME.as_bytes())
+}
 
 fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
@@ -60,7 +68,7 @@ fn healthy() -> Status {
         backups: Some(Backups::default()),
         computer: Some(Computer { backed_up_ms: Some(NOW), ..Computer::default() }),
         guard: Some(Guarded { searched: true, ..Guarded::default() }),
-        computers: vec![ComputerRecord { is_this: false, ..own.clone() }, own],
+        computers: vec![ComputerRecord { name: NAME.into(), is_this: false, ..own.clone() }, own],
         scheduled: vec![job],
         ..Status::at_home(
             LocalFacts { journal: Some(Journal::default()), version: "0.5.0".into(), ..Default::default() },
@@ -69,8 +77,14 @@ fn healthy() -> Status {
     }
 }
 
+fn deletion_of(snapshots: u64) -> LargeDeletion {
+    let mut deletion = LargeDeletion::default();
+    deletion.snapshots = snapshots;
+    deletion
+}
+
 fn absent_for(days: u64) -> AbsentMachine {
-    AbsentMachine { node: NodeId([3; 32]), label: "attic".into(), away_ms: days * DAY_MS }
+    AbsentMachine { node: NodeId([3; 32]), label: format!("{NAME:?}"), name: shown(), away_ms: days * DAY_MS }
 }
 
 fn troubled(kind: Kind) -> Status {
@@ -80,6 +94,7 @@ fn troubled(kind: Kind) -> Status {
     let guard = facts.guard.as_mut().unwrap();
     let job = &mut facts.scheduled[0];
     let local = &mut facts.local;
+    let [label, name] = [format!("{NAME:?}"), shown()];
     let gap = |kind| {
         read(json!([{ "kind": kind, "path": "/secret", "count": 1, "bytes": 0, "stand_ins": 0, "accepted": false }]))
     };
@@ -91,9 +106,13 @@ fn troubled(kind: Kind) -> Status {
         Kind::Unread => facts.faults.push(StateFault::CommitsUnread),
         Kind::Ended => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
         Kind::Theft => guard.misled_since_ms = Some(NOW),
+        Kind::Conflict => {
+            let copy = format!("{name} (conflict desk)");
+            facts.conflicts.push(read(json!({ "path": name, "copy": copy, "key": [], "found_ms": NOW })));
+        }
         Kind::Emptied => facts.faults.push(StateFault::Emptied),
         Kind::Damaged => facts.chores.damaged = Some(1),
-        Kind::Replaced => local.lineage.retired = read(json!({ "successor": "new", "since_ms": NOW })),
+        Kind::Replaced => local.lineage.retired = read(json!({ "successor": NAME, "since_ms": NOW })),
         Kind::Failing => job.record = Some(record(LAST_WEEK, Some("cannot read /secret"))),
         Kind::Overdue => job.record = Some(record(LAST_WEEK, None)),
         Kind::Stopped => facts.computers[0].backed_up_ms = Some(LAST_WEEK),
@@ -105,13 +124,13 @@ fn troubled(kind: Kind) -> Status {
         Kind::Full => computer.gaps = gap("room"),
         Kind::Rotten => computer.gaps = gap("damaged"),
         Kind::LeftOut => computer.gaps = gap("link"),
-        Kind::Twin => local.lineage.twin = read(json!({ "host": "old", "since_ms": NOW, "last_ms": NOW })),
+        Kind::Twin => local.lineage.twin = read(json!({ "host": NAME, "since_ms": NOW, "last_ms": NOW })),
         Kind::Recovery => local.is_shutting_out = true,
         Kind::Staged => facts.is_staging_stuck = true,
         Kind::Gateway => facts.is_gateway_down = true,
         Kind::Timer => job.lacks_agent = true,
         Kind::Unsaved => local.recovery = Some(RecoveryStanding::default()),
-        Kind::Quorum => reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: Vec::new() }),
+        Kind::Quorum => reports.missing_quorum = Some(MissingQuorum { up: 4, needed: 5, away: vec![NodeId([3; 32])] }),
         Kind::Clock => facts.chores.true_ms = Some(LAST_WEEK),
         Kind::Upkeep => local.journal.as_mut().unwrap().stuck.push(StuckStep {
             step: StepKind::Prune,
@@ -120,19 +139,22 @@ fn troubled(kind: Kind) -> Status {
             since_ms: NOW,
         }),
         Kind::Stalled => facts.chores.begin(LAST_WEEK),
-        Kind::Stolen => facts.outlook.stolen.push(StolenMachine { node: NodeId([3; 32]), label: "attic".into() }),
-        Kind::Deleted => guard.large_deletions.push(LargeDeletion::default()),
+        Kind::Stolen => facts.outlook.stolen.push(StolenMachine { node: NodeId([3; 32]), label, name }),
+        Kind::Deleted => guard.large_deletions.push(deletion_of(30)),
         Kind::Shrunk => facts.computers[0].losses = read(json!([{ "found_ms": NOW, "before_ms": 1, "files": 300 }])),
-        Kind::Recovered => local.recovery = read(json!({ "ended_ms": NOW, "late_conflicts": 1 })),
+        Kind::Recovered => {
+            local.recovery = read(json!({ "plan": { "host": NAME }, "ended_ms": NOW, "late_conflicts": 1 }))
+        }
         Kind::Altered => local.remarks = gap("altered"),
         Kind::Erased => local.remarks = gap("erased"),
         Kind::Cache => local.remarks = gap("cache"),
         Kind::NodeDown => facts.own_absence = Some("the folder of this machine's own node is gone: /secret".into()),
-        Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label: "attic".into(), is_own: true }),
-        Kind::NodeSpace => facts.outlook.small_disks.push(SmallDisk { label: "attic".into(), holds_bytes: 1 }),
+        Kind::NodeDisk => facts.outlook.failing_disks.push(FailingDisk { label, name, is_own: true }),
+        Kind::Dht => facts.outlook.dht_choices.push(DhtChoice { label, name, publishes: true }),
+        Kind::NodeSpace => facts.outlook.small_disks.push(SmallDisk { label, name, holds_bytes: 1 }),
         Kind::Room => facts.quota = Some(Quota { limit: 1, used: 1 }),
         Kind::Thinning => facts.chores.crowded_ms = Some(NOW),
-        Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": "old", "found_ms": NOW }] })),
+        Kind::Adopted => facts.chores = read(json!({ "adoptions": [{ "name": NAME, "found_ms": NOW }] })),
         Kind::Unpruned => facts.computers.iter_mut().for_each(|computer| computer.may_prune = false),
         Kind::Catalog => facts.catalog_fault = Some(CatalogFault::DiskFull { folder: "/secret".into() }),
         Kind::Mount => local.omitted_mounts.push("/secret".into()),
@@ -148,14 +170,14 @@ fn troubled(kind: Kind) -> Status {
         Kind::Inviter => facts.outlook.lacks_inviter = true,
         Kind::Scheme => facts.outlook.misses_goal = true,
         Kind::Departed => {
-            facts.outlook.departed.push(DepartedMember { name: "bob".into(), vault: VaultId([2; 32]), taken_bytes: 1 })
+            facts.outlook.departed.push(DepartedMember { name: NAME.into(), vault: VaultId([2; 32]), taken_bytes: 1 })
         }
         Kind::Outdated => facts.outlook.outdated.push("attic".into()),
         Kind::Sheet => facts.sheet_doubt = Some("the sheet is old".into()),
         Kind::Friend => {
-            facts.club.push(Member { tells_club: true, last_backup_ms: Some(LAST_WEEK), ..Member::default() })
+            facts.club.push(Member { name, tells_club: true, last_backup_ms: Some(LAST_WEEK), ..Member::default() })
         }
-        Kind::Joined => facts.newcomers.push(Newcomer { seen_ms: NOW, ..Newcomer::default() }),
+        Kind::Joined => facts.newcomers.push(Newcomer { plain_name: name, seen_ms: NOW, ..Newcomer::default() }),
         Kind::Words => local.words_checked_ms = Some(1),
         Kind::Copy => local.copies = read(json!({ "/secret": { "updated_ms": 1 } })),
         Kind::Version => local.members_versions = vec!["potluck 9.0.0".into(); 2],
@@ -310,6 +332,8 @@ fn a_name_stays_text_in_a_command() {
         json!(facts.problems())[0]["remedy"]["line"].clone()
     };
     assert_eq!(line("Ann's laptop"), "potluck device revoke \"Ann's laptop\"");
+    assert_eq!(line("Bu\u{308}ro"), "potluck device revoke Bu\u{308}ro");
+    assert_eq!(line("a\u{202e}b"), "potluck device revoke NAME");
     assert_eq!(line("$(reboot)"), "potluck device revoke NAME");
 }
 

@@ -49,7 +49,7 @@ pub(super) fn parse(line: &[u8]) -> Option<Mount> {
     Some(Mount {
         identity: [id, device].join(&b' '),
         path: unescaped(path)?,
-        // The type is "fuse" if root has mounted it, and "fuse.potluck" otherwise.
+        // The type is "fuse.potluck", or "fuse" if root has mounted it with a version before 0.6.
         is_vault: kind.starts_with(b"fuse") && source == b"potluck",
         is_automount: kind == b"autofs",
         read_only: options.starts_with(b"ro"),

@@ -18,6 +18,7 @@ use super::source::{Backups, PartSource};
 use super::tally::{PartResult, Tally, gap_at};
 use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, Wave};
 use crate::human;
+use crate::message::Message;
 use crate::session::{Choices, Home, Session, VaultFolder, is_loss};
 use crate::vault::entry::Kind;
 
@@ -141,11 +142,11 @@ impl Attempt<'_> {
         }
         if tally.put_aside > 0 {
             let folder = human::path(&plan.places.aside.join(DELETED));
-            plan.notes
-                .push(format!("Deleted there since, and now in {folder}: {}.", human::count(tally.put_aside, "file")));
+            let files = human::count(tally.put_aside, "file");
+            plan.note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
         }
         if tally.stuck > 0 || !is_judged {
-            plan.notes.push("Some files that were deleted or moved there since may still be here.".into());
+            plan.note(Message::plain("Some files that were deleted or moved there since may still be here."));
         }
         self.recovery.progress.has_leftovers = false;
         Ok(())

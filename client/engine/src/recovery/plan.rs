@@ -14,6 +14,7 @@ use crate::archive::size_of;
 use crate::computers::facts::lineage_of;
 use crate::computers::{LargeLoss, recent_losses};
 use crate::human;
+use crate::message::Message;
 use crate::session::{Choices, Freshness, Session, SessionError, State, UnaskedLoss};
 use crate::vault::gaps::{Gap, GapKind};
 use crate::vault::setup::Trail;
@@ -52,6 +53,9 @@ pub struct Plan {
     pub total: u64,
     /// Sentences on what does not come back.
     pub notes: Vec<String>,
+    /// The same for both front ends. An earlier version has saved none.
+    #[serde(default)]
+    messages: Vec<Message>,
     /// The backups lack some of the computer's files.
     pub is_partial: bool,
     /// The computer was stolen, so no later backup of it may count.
@@ -134,30 +138,63 @@ async fn losses_of(
     session: &Session,
     state: &State,
     computer: &LostComputer,
-    notes: &mut Vec<String>,
+    notes: &mut Vec<Message>,
 ) -> Vec<LargeLoss> {
     let mut losses = recent_losses(session, state, &computer.backups, &computer.devices).await.unwrap_or_else(|why| {
         // Older backups that cannot be read must not keep anybody from this one.
-        notes.push(format!("It is not known whether earlier backups have files that this one has lost ({why})."));
+        let doubt = "It is not known whether earlier backups have files that this one has lost";
+        notes.push(Message::new(format!("{doubt}."), format!("{doubt} ({why}).")));
         Vec::new()
     });
     let last = computer.last();
     losses.retain(|loss| {
         loss.before.as_ref() != Some(&last.id) && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
     });
-    notes.extend(losses.iter().filter_map(|loss| {
-        Some(format!(
-            "That computer lost {} after {}, deleted or overwritten. If that was not on purpose, the backup from \
-             before has them: 'potluck recover --backup {}'.",
-            human::count(loss.files, "file"),
-            human::date(loss.before_ms),
-            human::short(loss.before.as_ref()?)
-        ))
-    }));
+    notes.extend(losses.iter().filter_map(loss_note));
     losses
 }
 
+fn loss_note(loss: &LargeLoss) -> Option<Message> {
+    let fact = format!(
+        "That computer lost {} after {}, deleted or overwritten. If that was not on purpose, the backup from \
+         before has them",
+        human::count(loss.files, "file"),
+        human::date(loss.before_ms),
+    );
+    let id = human::short(loss.before.as_ref()?);
+    let plain = format!(
+        "The last backup lacks {} that the backup of {} has. They were deleted, overwritten or removed from the backups.",
+        human::count(loss.files, "file"),
+        human::date(loss.before_ms),
+    );
+    Some(Message::new(plain, format!("{fact}: 'potluck recover --backup {id}'.")))
+}
+
+fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
+    let fact = format!("{name} was last backed up on {date}, and stays there");
+    Message::new(format!("{fact}. “Find files” has it."), format!("{fact}: 'potluck restore {id}' has it."))
+}
+
+fn passed_over(newest: &str) -> Message {
+    const FACT: &str = "Later changes do not come back. The newest backup has them";
+    Message::new(format!("{FACT}."), format!("{FACT}: 'potluck restore {}'.", human::short(newest)))
+}
+
 impl Plan {
+    pub(super) fn note(&mut self, message: Message) {
+        self.notes.push(message.text.clone());
+        self.messages.push(message);
+    }
+
+    /// Its notes, for both front ends.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn messages(&self) -> Vec<Message> {
+        let known = |note: &String| self.messages.iter().find(|message| message.text == *note).cloned();
+        let older = |note: &String| Message::new("Not all may come back as it was.", note);
+        self.notes.iter().map(|note| known(note).unwrap_or_else(|| older(note))).collect()
+    }
+
     /// Brings a computer's files into this `home`. Other folders keep their places if the user `may_write` there.
     ///
     /// If it `is_doubted`, a thief may have made its last backups.
@@ -190,9 +227,7 @@ impl Plan {
                     continue;
                 }
                 if hiding.is_some() && kept.snapshot.time_ms.saturating_add(STALE_MS) < main.snapshot.time_ms {
-                    notes.push(format!(
-                        "{name} was last backed up on {date}, and stays there: 'potluck restore {id}' has it."
-                    ));
+                    notes.push(left_in_backup(&name, &date, id));
                     continue;
                 }
                 let Some(mut bytes) = size(list, &path).await? else { continue };
@@ -215,21 +250,17 @@ impl Plan {
                 let unfinished =
                     (!is_whole).then(|| format!("The backup of {date} never finished, so some files are not in it."));
                 is_partial |= !is_whole || gaps.open().any(|gap| gap.stand_ins < gap.count);
-                notes.extend(unfinished);
-                notes.extend(gaps.text(|_| true).map(|gaps| format!("The backup of {date} has a gap: {gaps}.")));
+                let gaps = gaps.text(|_| true).map(|gaps| format!("The backup of {date} has a gap: {gaps}."));
+                notes.extend(unfinished.into_iter().chain(gaps).map(Message::plain));
             }
             hiding = hiding.or((kept == main && *is_whole).then_some(list));
         }
         let losses = Box::pin(losses_of(session, state, computer, &mut notes)).await;
-        notes.extend(computer.passed_over.as_ref().map(|newest| {
-            format!(
-                "Later changes do not come back. The newest backup has them: 'potluck restore {}'.",
-                human::short(newest)
-            )
-        }));
+        notes.extend(computer.passed_over.as_deref().map(passed_over));
         let emptied = Box::pin(emptied_in(session, state, computer)).await?;
         notes.extend(emptied.iter().map(|path| {
-            format!("{} was erased from the backups. It comes back empty, and is backed up here.", human::name(path))
+            let name = human::name(path);
+            Message::plain(format!("{name} was erased from the backups. It comes back empty, and is backed up here."))
         }));
         let mut others = chosen_folders(computer);
         others.retain(|path| parts.iter().all(|part| below(path, &part.path).is_none()));
@@ -241,7 +272,8 @@ impl Plan {
             backup_ms,
             places,
             total,
-            notes,
+            notes: notes.iter().map(Message::to_string).collect(),
+            messages: notes,
             is_partial,
             is_stolen: false,
             is_chosen: computer.is_chosen,
@@ -281,6 +313,14 @@ impl Plan {
         let files = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
         let before = self.losses.first().and_then(|loss| loss.before.clone()).filter(|_| !self.is_chosen);
         self.unasked_loss = before.map(|before| UnaskedLoss { files, before });
+    }
+
+    /// Drops the notes on its losses, as the member was asked about those and has answered.
+    #[doc(hidden)]
+    pub fn settle_losses(&mut self) {
+        let settled = Vec::from_iter(self.losses.iter().filter_map(loss_note));
+        self.notes.retain(|note| settled.iter().all(|it| it.text != *note));
+        self.messages.retain(|message| !settled.contains(message));
     }
 
     /// Whether a path of a snapshot lies in one of its parts.

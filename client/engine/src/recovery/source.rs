@@ -11,6 +11,7 @@ use super::places::Places;
 use super::plan::{Part, Plan};
 use crate::archive::OutdatedFiles;
 use crate::computers::facts::{lineage_of, setup_in};
+use crate::known_paths::starts_potluck;
 use crate::os::names;
 use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
@@ -187,7 +188,7 @@ impl<'a> PartSource<'a> {
         let holds = |other: &Bytes| key == other || (other.ends_with(b"/") && key.starts_with(other));
         let real = self.target.real.join(names::holdable(&key[self.target.top.len()..]));
         // The agent would take a folder beside its vaults for one more, and run its profile.
-        self.without.iter().any(holds) || lowered(&real).starts_with(&self.own_folder)
+        self.without.iter().any(holds) || lowered(&real).starts_with(&self.own_folder) || starts_potluck(key)
     }
 
     /// Whether another part brings a newer version of this file.

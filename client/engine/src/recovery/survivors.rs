@@ -8,6 +8,7 @@ use super::places::below;
 use super::plan::Plan;
 use crate::disks::MountedDisks;
 use crate::human;
+use crate::message::Message;
 use crate::os::names;
 use crate::session::VaultFolder;
 
@@ -33,17 +34,21 @@ impl Plan {
                 self.parts.retain(|part| below(&part.path, &folder.path).is_none());
                 self.total = self.total.saturating_sub(folder.bytes);
                 self.survivors.push(folder.path.clone());
-                self.notes.push(format!("{name} is not fetched. It stays in your backups: plug its disk in."));
+                self.note(Message::plain(format!(
+                    "{name} is not fetched. It stays in your backups: plug its disk in."
+                )));
             }
             None if !self.places.is_doubted && self.places.of(&folder.path) != folder.place => {
-                self.notes.push(format!(
+                self.note(Message::plain(format!(
                     "The disk of {name} stays in your backups too. Plug it in, or untick it on your page if it is lost."
-                ))
+                )))
             }
             _ => {
                 self.absent.retain(|other| other.path != folder.path);
                 let note = format!("If the disk of {name} has survived and gets another path, tick it on your page.");
-                self.notes.extend(has_survived.is_none().then_some(note));
+                if has_survived.is_none() {
+                    self.note(Message::plain(note));
+                }
             }
         }
     }

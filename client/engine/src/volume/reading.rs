@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::Volume;
 use super::VolumeError;
+use super::line::may_be_absence;
 use super::staging::{Origin, Version};
 use crate::session::{ReadAhead, SessionError, Span, is_loss};
 use crate::vault::entry::Entry;
@@ -49,7 +50,13 @@ impl Volume {
             self.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
         });
         let reader = known.unwrap_or_else(|| self.begin_reading(handle, origin, origin.entry.clone()));
-        let read = match reader.read_at(offset, len).await {
+        let read = loop {
+            match reader.read_at(offset, len).await {
+                Err(why) if may_be_absence(&why) && Box::pin(self.awaits_cluster()).await => {}
+                read => break read,
+            }
+        };
+        let read = match read {
             Err(why) if is_loss(&why) => {
                 Box::pin(self.fetch_moved(handle, origin, offset, len)).await.unwrap_or(Err(why))
             }

@@ -108,6 +108,7 @@ impl Volume {
             tokio::time::sleep(ASKED_AGAIN).await;
             // A mount lives for weeks, while members and quotas change.
             self.session.cluster().try_refresh().await;
+            self.look_at_line().await;
         }
     }
 
@@ -226,7 +227,7 @@ impl Volume {
         let is_empty = self.news().is_none();
         let uploads = self.uploads.lock();
         let failure = uploads.failure.as_ref().filter(|_| uploads.held.is_none());
-        let fails = failure.is_some_and(|(_, since)| since.elapsed() >= GRACE);
+        let fails = failure.is_some_and(|(_, since)| since.elapsed() >= GRACE) && !self.line.is_awaited();
         uploads.read().map_or(fails || is_empty, |read| fails && read == 0)
     }
 }

@@ -45,6 +45,9 @@ const MEMORY_LIMIT: usize = 128 << 20;
 /// Bytes of the disk that writes leave free. An upload needs some room before it frees any.
 const DISK_RESERVE: u64 = 32 << 20;
 
+/// Up to so many staged bytes are a small save, if there are no more changes than these.
+const SMALL_SAVE: (u64, usize) = (1 << 20, 1000);
+
 /// Most paths in a [`Waiting`].
 const PATHS_SHOWN: usize = 100;
 
@@ -175,11 +178,21 @@ pub(super) struct Landed {
     pub(super) held: BTreeSet<Bytes>,
 }
 
+/// The changes at the moment before a new file made them more than a small save.
+struct SmallSave {
+    changes: BTreeMap<Bytes, Change>,
+    position: u64,
+    /// The key of that file. Only its first part is among the changes.
+    growing: Bytes,
+}
+
 /// One locked staging folder.
 pub struct Staging {
     journal: Journal,
     changes: Changes,
     sent: Sent,
+    /// Any commit outdates it.
+    small_save: Option<SmallSave>,
     limit: u64,
     torn: u64,
     /// The disk was too full to record the recovery. The replay would not reach a new frame, so none is written yet.
@@ -224,7 +237,8 @@ impl Staging {
         journal.resume_after(sent.values().copied().fold(position, u64::max));
         // If damage has cut the journal short, later versions are unknown to it and must not be overwritten.
         sent.retain(|_, frozen| *frozen <= position);
-        let mut staging = Self { journal, changes, sent, limit: u64::MAX, torn, is_unrecorded: Arc::new(true.into()) };
+        let is_unrecorded = Arc::new(true.into());
+        let mut staging = Self { journal, changes, sent, small_save: None, limit: u64::MAX, torn, is_unrecorded };
         match staging.record() {
             Err(error) if !is_full(&error) => Err(failed(error)),
             _ => Ok(staging),
@@ -313,7 +327,21 @@ impl Staging {
         // This also drops `shown`: a second reference would make the edit copy the draft.
         let first = Some(put).filter(|_| !is_staged).map(|put| self.set(put, 0, now_ms));
         let (record, bytes) = edit.split();
+        if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE.0) {
+            self.note_small_save(&key);
+        }
         self.append(first.into_iter().chain([(key, record)]).collect(), bytes)
+    }
+
+    /// A file that replaces a stored one is never cut short for the sake of others.
+    fn note_small_save(&mut self, growing: &Bytes) {
+        let changes = self.changes();
+        let is_new = changes.get(growing).is_some_and(|change| change.based.is_none());
+        let has_other_file = changes.keys().any(|key| key != growing && !key.ends_with(b"/"));
+        let is_worth_it = is_new && has_other_file && changes.len() <= SMALL_SAVE.1;
+        let position = self.journal.end;
+        self.small_save =
+            is_worth_it.then(|| SmallSave { changes: changes.clone(), position, growing: growing.clone() });
     }
 
     /// Edits a draft that has no name any more. A crash forgets it.
@@ -352,7 +380,22 @@ impl Staging {
         move || segments.iter().try_for_each(|segment| segment.sync(&*disk))
     }
 
+    /// Whether a small save came before a new file that has at least so many `bytes` by now.
+    pub(super) fn has_small_save_before(&self, bytes: u64) -> bool {
+        let growing = self.small_save.as_ref().and_then(|save| self.changes().get(&save.growing));
+        growing.is_some_and(|change| change.bytes() >= bytes)
+    }
+
+    /// The moment after that save, or else the present one.
+    pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> Frozen {
+        match self.small_save.take() {
+            Some(SmallSave { changes, position, .. }) => Frozen { changes, position, time_ms, sent: self.sent.clone() },
+            None => self.freeze(time_ms),
+        }
+    }
+
     pub(super) fn freeze(&mut self, time_ms: u64) -> Frozen {
+        self.small_save = None;
         // Later writes should not keep much of the uploaded data on disk.
         self.journal.end_segment_from(self.journal.segment_len / 4);
         Frozen { changes: self.changes().clone(), position: self.journal.end, time_ms, sent: self.sent.clone() }
@@ -375,6 +418,7 @@ impl Staging {
 
     /// Drops what was committed, and bases later changes on it. Returns the changes that are done.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
+        self.small_save = None;
         let mut done = Vec::new();
         for (key, mut change) in std::mem::take(&mut self.changes).by_key {
             if landed.held.contains(&key) {

@@ -217,6 +217,41 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
     }
 }
 
+#[tokio::test]
+async fn a_small_save_cuts_short_only_a_new_file_that_is_large() {
+    let setup = Setup::new().await;
+    let (mount, film) = (volume_of(&setup.device).await, vec![7; uploads::PLENTY as usize]);
+    mount.write("stored", 0, b"old").await;
+    mount.flush().await.unwrap();
+    for (first, len, goes_first) in
+        [("stored", film.len(), false), ("thesis", 3 << 20, false), ("new", film.len(), true)]
+    {
+        mount.write("note", 0, first.as_bytes()).await;
+        for (name, len) in [(first, len), ("film", film.len())] {
+            mount.write(name, 0, &film[..4096]).await;
+            mount.write(name, 4096, &film[4096..len]).await;
+        }
+        let has_one = mount.view().staging.as_ref().unwrap().has_small_save_before(uploads::PLENTY);
+        assert_eq!(has_one, goes_first, "{first}");
+        mount.flush().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_upload_that_is_tried_again_is_cached_once() {
+    let setup = Setup::new().await;
+    setup.device.cache_on_disk(1 << 30).unwrap();
+    let mount = volume_of(&setup.device).await;
+    mount.write("file", 0, &noise(1, 1 << 20)).await;
+    setup.set([Fault::HeadsRefused; 3]);
+    for _ in 0..3 {
+        mount.flush().await.unwrap_err();
+    }
+    let data = setup.device.folder().path().join("cache/data");
+    setup.device.clone().close().await;
+    assert!((1 << 20..3 << 19).contains(&data.metadata().unwrap().len()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_upload_is_due_seconds_after_the_last_write_to_an_open_file() {
     let setup = Setup::new().await;

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 use super::VolumeError;
 use super::commit::{Commit, UploadError};
-use super::staging::{Change, Scope, Staging, Waiting};
+use super::line::may_be_absence;
+use super::staging::{Change, Frozen, Scope, Staging, Waiting};
 use super::{Event, Volume, off_thread};
 use crate::human;
 use crate::session::{Progress, Session, SessionError};
@@ -122,9 +123,18 @@ impl Volume {
 
     pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
         self.sync().await.map_err(|error| self.disk_failed(&error))?;
-        match if self.settings.sync_cluster { self.flush().await } else { Ok(()) } {
-            Err(error) if !self.has_stored(ino) => Err(self.fail(error)),
-            _ => Ok(()),
+        if !self.settings.sync_cluster {
+            return Ok(());
+        }
+        if self.line.is_given_up() && self.position().is_some() {
+            return Err(self.fail("the cluster is away, so the changes are only on this computer's disk"));
+        }
+        loop {
+            match self.flush().await {
+                Err(_) if self.has_stored(ino) => return Ok(()),
+                Err(UploadError::Session(why)) if may_be_absence(&why) && self.awaits_cluster().await => {}
+                flushed => return flushed.map_err(|error| self.fail(error)),
+            }
         }
     }
 
@@ -153,10 +163,10 @@ impl Volume {
         let progress = Arc::new(Progress::default());
         self.uploads.lock().traffic = self.session.traffic();
         self.uploads.lock().running = Arc::downgrade(&progress);
-        let (keys, why) = match self.upload(scope, &progress).await {
+        let (keys, why) = match self.upload_in_order(scope, &progress).await {
             Ok(left) => left,
             // Only removals can make room.
-            Err(why) if why.is_for_room() => match self.upload(Scope::NoData, &progress).await {
+            Err(why) if why.is_for_room() => match self.upload(Scope::NoData, Staging::freeze, &progress).await {
                 Ok((keys, _)) if keys.is_empty() => (keys, None),
                 again => (again.unwrap_or_default().0, Some(why)),
             },
@@ -288,15 +298,31 @@ impl Volume {
         .await
     }
 
-    fn upload<'a>(&'a self, scope: Scope, progress: &'a Progress) -> BoxFuture<'a, Result<Left, UploadError>> {
+    /// A small save that came before a large copy gets a commit of its own. One that came after it cannot: each commit
+    /// shows one moment, and the save may depend on the copy, as a branch of git does on its pack.
+    async fn upload_in_order(&self, scope: Scope, progress: &Progress) -> Result<Left, UploadError> {
+        // That commit has the first part of the large file, as any may once plenty of it is written.
+        if self.view().staging.as_ref().is_some_and(|staging| staging.has_small_save_before(PLENTY)) {
+            self.upload(scope, Staging::freeze_small_save, progress).await?;
+        }
+        self.upload(scope, Staging::freeze, progress).await
+    }
+
+    fn upload<'a>(
+        &'a self,
+        scope: Scope,
+        freeze: fn(&mut Staging, u64) -> Frozen,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<Left, UploadError>> {
         Box::pin(async move {
             let is_retry = self.uploads.lock().failure.is_some();
             if is_retry {
                 self.session.cluster().try_refresh().await;
             }
             let mut writer = self.session.writer().await?;
-            let freeze = |staging: &mut Staging| (staging.freeze(self.session.now_ms()), staging.bytes());
-            let Some((frozen, bytes)) = self.view().staging.as_mut().map(freeze) else { return Ok(Left::default()) };
+            let frozen = self.view().staging.as_mut().map(|staging| freeze(staging, self.session.now_ms()));
+            let Some(frozen) = frozen else { return Ok(Left::default()) };
+            let bytes: u64 = frozen.changes.values().map(Change::bytes).sum();
             if bytes >= INDEXED || is_retry {
                 writer.know_chunks(false).await?;
             }
@@ -320,6 +346,7 @@ impl Volume {
             let space = space.after(&self.session, committed.bytes_stored).await;
             let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
             let landed = commit.landed(&frozen, &base).await?;
+            self.session.keep_own_commit(&base.state);
             self.view().settle(frozen, &landed, base);
             *self.space.lock() = space;
             // The cluster has the changes, so the upload counts even if the local disk fails now.

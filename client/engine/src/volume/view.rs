@@ -25,6 +25,7 @@ use self::listing::{Cursor, WATCHED_FOLDERS};
 pub use self::listing::{Line, Listing};
 pub use self::names::New;
 pub use self::stat::{Caller, NewTime, SetStat, Stat, XattrRule, nanoseconds};
+pub(super) use self::versions::Versions;
 use super::VolumeError;
 use super::search::Search;
 use super::settings::{Settings, Shows};

@@ -25,7 +25,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     if Hosted::current().is_none() {
         os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
     }
-    let _turn = AgentFolder::beside(&vault).turn(&vault).context("another run has not ended")?;
+    let _turn = AgentFolder::beside(&vault).next_turn(&vault).await.context("another run has not ended")?;
     // The default deletes nothing.
     let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
     let path = &std::path::absolute(vault.nightly_profile())?;
@@ -43,7 +43,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     report.enter_outcome(&mut journal, clock());
     journal.detail(report.gaps.iter().filter(|it| !it.accepted && it.kind == GapKind::Link).take(3).map(gaps::line));
     if report.outcome() == Outcome::Partial {
-        let command = format!("potluck run {} --disk-gone FOLDER", human::path(path));
+        let command = format!("potluck run {} --disk-gone FOLDER", human::shell_word(path));
         journal.detail([format!("If it is empty or gone on purpose, untick it on your page, or run: {command}")]);
     }
     journal.write(&vault)?;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use anyhow::ensure;
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Given, Recipient};
 use potluck_proto::os::canonical;
 use potluck_proto::text::same_name;
@@ -15,7 +16,7 @@ use serde::Serialize;
 use crate::archive::RestoreStats;
 use crate::archive::paths::{absolute, as_stored};
 use crate::cli::context::Context;
-use crate::cli::failure::{Missing, Usage};
+use crate::cli::failure::{self, Missing};
 use crate::cli::files::restored::{asides, conclude, explain};
 use crate::cli::gaps;
 use crate::cli::options::Options;
@@ -127,7 +128,8 @@ async fn choose(
     };
     let given = super::restore::path_of(&found.0);
     for gap in session.gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
-        context.screen.warn(format!("that backup has a gap at {}", gaps::line(gap)));
+        let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
+        context.screen.tell(Message::new(plain, format!("that backup has a gap at {}", gaps::line(gap))));
     }
     if same_name(&snapshot.host, session.host()) {
         warn_of_changes(context, &reader, &found.0).await?;
@@ -141,11 +143,11 @@ async fn warn_of_changes(context: &Context<'_>, reader: &Reader, given: &Bytes) 
     while let Some((key, entry)) = scan.next().await?.filter(|(key, _)| key == given || given.ends_with(b"/")) {
         let size = names::local(&key).and_then(|place| place.metadata().ok()).map(|there| there.len());
         if entry.kind == Kind::File && size != Some(entry.size) {
-            context.screen.warn(format!(
+            context.screen.tell(Message::plain(format!(
                 "the gift has files that you have since deleted or changed, such as /{}. If your friend should not \
                  get them, do not send this code: back up, and give again",
                 human::name(&key)
-            ));
+            )));
             break;
         }
     }
@@ -220,11 +222,11 @@ async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> 
 /// The giver chooses the names, and could otherwise add `.ssh` or a program that starts at login.
 pub(crate) fn check_target(target: &Path) -> anyhow::Result<()> {
     let mut missing = target.ancestors().take_while(|above| !above.exists());
-    ensure!(!missing.any(|part| part.ends_with("..")), Usage("name the folder without '..'".into()));
+    ensure!(!missing.any(|part| part.ends_with("..")), failure::refusal("name the folder without '..'"));
     let home = std::env::home_dir().and_then(|home| canonical(&home).ok());
     let holds_home = home.zip(canonical(target).ok()).is_some_and(|(home, target)| home.starts_with(target));
     let refusal = "a gift does not go straight into your home folder, or above it. Name a folder such as ~/Gifts";
-    ensure!(!holds_home, Usage(refusal.into()));
+    ensure!(!holds_home, failure::refusal(refusal));
     Ok(())
 }
 

@@ -16,7 +16,7 @@ use crate::cli::failure::Usage;
 use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::{os, signalled};
-use crate::dashboard::{Dashboard, Prometheus, Scrape};
+use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
 use crate::machine::node::OwnNode;
 
 /// A node may take eight seconds to ask the others.
@@ -31,7 +31,7 @@ pub(crate) struct DashboardOptions {
     #[arg(long, value_name = "URL")]
     prometheus: Option<String>,
     /// The data folder of the node to watch through. Default: this machine's node
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", env = "POTLUCK_DATA")]
     data: Option<PathBuf>,
     #[command(flatten)]
     pub(in crate::cli) options: Options,
@@ -76,18 +76,18 @@ async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<E
         (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
         (None, None) => bail!(Usage(NO_METRICS.into())),
     };
-    let known = prometheus.query(&format!("potluck_cluster_majority{{cluster=\"{cluster}\"}}"), None)?;
-    if child.is_none() && known[0].is_null() {
+    let label = prometheus.label(&cluster)?;
+    if child.is_none() && label.is_none() {
         let example = configuration.as_ref().map(|file| format!(": copy the jobs from {}", file.display()));
         screen.warn(format!("that Prometheus does not scrape this cluster{}", example.unwrap_or_default()));
     }
-    let source = prometheus.url.clone();
-    let dashboard = Dashboard::serve(prometheus, cluster, None).await?;
+    let (source, alerts) = (prometheus.address(), prometheus.alerts());
+    let dashboard = Dashboard::serve(prometheus, label.unwrap_or(ClusterLabel::of(cluster)), None).await?;
     if screen.json {
         screen.object(&json!({ "url": dashboard.url, "prometheus": source }))?;
     } else {
         screen.line(&dashboard.url)?;
-        screen.note(format!("the graphs are there until Ctrl-C. The alerts are at {source}/alerts"));
+        screen.note(format!("the graphs are there until Ctrl-C. The alerts are at {alerts}"));
         os::browse(&dashboard.url);
     }
     match child {

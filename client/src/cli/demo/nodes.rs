@@ -32,12 +32,16 @@ const CAPACITY: u64 = 1 << 40;
 /// The nodes' background work may use the whole machine here.
 const BUDGET: u64 = 1 << 30;
 
-/// How long the wiping of a killed node's store is tried, and the pause between two tries.
+/// How long the wiping or reopening of a stopped node's store is tried, and the pause between two tries.
 const WIPE_DEADLINE: Duration = Duration::from_secs(30);
 const WIPE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Repair begins soon: the demo is short.
 const LAZY_AFTER: Duration = Duration::from_millis(500);
+
+/// The same two settings for a cluster that somebody watches: a repair then takes about half a minute.
+const WATCHED_BUDGET: u64 = 2_000_000;
+const WATCHED_LAZY_AFTER: Duration = Duration::from_secs(10);
 
 /// Time between two surveys.
 const SURVEY: Duration = Duration::from_millis(500);
@@ -67,6 +71,8 @@ pub(super) struct Nodes {
     rng: StdRng,
     /// Whether each serves a page with metrics.
     pages: bool,
+    /// What each offers, in bytes.
+    capacity: u64,
     folder: Folder,
 }
 
@@ -119,7 +125,12 @@ impl Nodes {
         let mut rng = StdRng::try_from_rng(&mut rand::rngs::SysRng).context("the system gives no randomness")?;
         let folder = std::env::temp_dir().join(format!("potluck-demo-{:08x}", rng.next_u32()));
         std::fs::create_dir(&folder).with_context(|| format!("cannot make the folder {}", folder.display()))?;
-        Ok(Self { members: Vec::new(), rng, pages, folder: Folder(folder) })
+        Ok(Self { members: Vec::new(), rng, pages, capacity: CAPACITY, folder: Folder(folder) })
+    }
+
+    /// Lets the nodes offer little enough that so many bytes of files show in their fill, with room to try things.
+    pub(super) fn size_for(&mut self, bytes: u64) {
+        self.capacity = bytes.saturating_mul(2).div_ceil(1_000_000_000).max(1).saturating_mul(1_000_000_000);
     }
 
     /// The folder that holds all of the demo's data.
@@ -132,7 +143,7 @@ impl Nodes {
         Settings {
             listen: Some(local),
             http: Some(if self.pages { HttpAddress::On(local) } else { HttpAddress::Off }),
-            capacity: Some(ByteSize(CAPACITY)),
+            capacity: Some(ByteSize(self.capacity)),
             background_budget: Some(ByteSize(BUDGET)),
             repair_lazy_after: Some(Span(LAZY_AFTER)),
             survey_interval: Some(Span(SURVEY)),
@@ -284,6 +295,34 @@ impl Nodes {
             member.node = Some(node);
         }
         self.meet().await
+    }
+
+    /// Restarts each node with settings under which a person can follow a repair.
+    pub(super) async fn slow_down(&mut self) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            let member = &mut self.members[at];
+            member.config.background_budget = WATCHED_BUDGET;
+            member.config.repair_lazy_after = WATCHED_LAZY_AFTER;
+            if let Some(node) = member.node.take() {
+                let store = node.core().store.clone();
+                node.stop().await;
+                store.close();
+            }
+            // A last task of the node may have its store open for a moment.
+            let deadline = Instant::now() + WIPE_DEADLINE;
+            while let Err(error) = self.revive().await {
+                if Instant::now() >= deadline {
+                    return Err(error);
+                }
+                tokio::time::sleep(WIPE_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The data folder of the node that founded the cluster.
+    pub(super) fn founders_data(&self) -> PathBuf {
+        self.members.first().map(|member| member.config.data.clone()).unwrap_or_default()
     }
 
     /// Stops all nodes and removes the folder.

@@ -172,18 +172,27 @@ pub(super) fn how_to_go_on(screen: &Screen, nodes: &mut Nodes, home: &Home) -> a
         }))?;
         return Ok(());
     }
-    let folder = nodes.folder().display();
+    let folder = human::shell_word(nodes.folder());
     screen.line(format!(
         "
-The dead nodes are back, with empty disks, and the cluster runs on until you press Ctrl-C here. In another shell:
+The dead nodes are back and repaired, and the cluster runs on until you press Ctrl-C here. In another shell:
 
   alias potluck={program}
-  export POTLUCK_HOME={home}
+  export POTLUCK_HOME={home} POTLUCK_DATA={data}
   potluck status
   potluck ls -l
+
+Mount the vault, work in it, and see which machines hold a file's pieces:
+  mkdir {folder}/vault && potluck mount --daemon {folder}/vault
+  head -c 5000000 /dev/urandom >{folder}/vault/photo && potluck mount --flush
+  potluck stat photo
+
+Kill a node as it says below, and watch the repair. The mount goes on working:
   potluck cluster status
-  potluck put README.md docs/
-  potluck get -r / {folder}/restored
+  potluck dashboard
+
+Before you end the demo:
+  potluck umount {folder}/vault
 
 Another node, from an invite:
   potluck node join --data {folder}/node-13 --listen 127.0.0.1:0 --http off --name yard --run \\
@@ -193,11 +202,12 @@ Another vault, from an invite:
   potluck vault create --name second --no-passphrase \\
     --token {vault_token}
 
-Each node shows the cluster in a browser, and has /metrics:
-  {pages}",
-        program = program.display(),
-        home = home.path().display(),
-        pages = pages.join("\n  "),
+Each node shows the cluster in a browser, and has /metrics. This is the founder's page:
+  {page}",
+        program = human::shell_word(&program),
+        home = human::shell_word(home.path()),
+        data = human::shell_word(nodes.founders_data()),
+        page = pages.first().map_or("", String::as_str),
     ))?;
     Ok(())
 }

@@ -1,33 +1,97 @@
-//! The dashboard of `demo --keep`, whose buttons kill nodes and bring them back.
+//! What `demo --keep` adds: a cluster that is whole again, a dashboard, and ways to kill nodes and bring them back.
 
+use std::io::IsTerminal;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use tokio::process::Command;
 use tokio::sync::mpsc;
 
+use super::check::Census;
 use super::nodes::Nodes;
+use super::{NAMES, SCHEME, VAULT, await_repair};
+use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
-use crate::dashboard::{Dashboard, DemoButton, Prometheus, Scrape};
+use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, Scrape};
+use crate::os::Group;
+use crate::session::Home;
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(3);
+
+/// Waits until the revived nodes have their shards, and gives the vault a member and a backup.
+pub(super) async fn prepare(nodes: &mut Nodes, home: &Home, screen: &Screen) -> anyhow::Result<()> {
+    await_repair(nodes, &mut Census::take(nodes).await?, screen).await?;
+    let _meter = Meter::things(screen, "making a first backup", 0);
+    let letters = nodes.folder().join("letters");
+    std::fs::create_dir(&letters)?;
+    std::fs::write(letters.join("welcome.txt"), "Everyone brings a dish, and everyone eats.\n")?;
+    let vault = home.vault(VAULT)?.profile()?.vault.short();
+    run(&["node", "vaults", "assign", &vault, NAMES[0], "--data"], &[&nodes.founders_data()]).await?;
+    nodes.slow_down().await?;
+    run(&["backup", "--home"], &[home.path(), &letters]).await?;
+    nodes.verdict(SCHEME.1).await.map(drop)
+}
+
+/// Runs this program as a user would, whatever the user's own settings.
+async fn run(words: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"POTLUCK_")) {
+        command.env_remove(name);
+    }
+    let ended = command.args(words).args(paths).kill_on_drop(true).output().await?;
+    ensure!(ended.status.success(), "'potluck {}' has failed: {}", words[0], String::from_utf8_lossy(&ended.stderr));
+    Ok(())
+}
 
 /// Runs until it fails.
 pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<()> {
-    let founder = nodes.running().next().context("no node runs")?.core();
-    let cluster = founder.identity.cert.cluster().short();
-    let scrape = Scrape { page: founder.http.context("the founder has no page")?, token: None, interval: INTERVAL };
-    let (prometheus, _child) = Prometheus::start(&scrape.write(&nodes.folder().join("dashboard"))?).await?;
     let (buttons, mut pressed) = mpsc::channel(1);
-    let dashboard = Dashboard::serve(prometheus, cluster, Some(buttons)).await?;
-    screen.line(format!("\nThe dashboard, where you can kill a node and watch the repair:\n  {}", dashboard.url))?;
-    crate::os::browse(&dashboard.url);
+    let dashboard = serve_dashboard(nodes, buttons.clone()).await;
+    match &dashboard {
+        Ok((Dashboard { url, .. }, _)) => {
+            screen.line(format!("\nThe dashboard, where you can kill a node and watch the repair:\n  {url}"))?;
+            crate::os::browse(url);
+        }
+        Err(why) => screen.note(format!("{why:#}")),
+    }
+    if std::io::stdin().is_terminal() {
+        screen.line("\nPress Enter here to kill a node and wipe its disk. Type 'back' to bring the dead ones back.")?;
+        std::thread::spawn(move || read_keys(&buttons));
+    }
     while let Some(button) = pressed.recv().await {
         // The founder stays, since it is the one that is scraped.
         let last = nodes.alive().into_iter().rfind(|node| *node != nodes.founder());
-        match button {
-            DemoButton::Kill => nodes.kill(last.as_slice()).await?,
-            DemoButton::Revive => nodes.revive().await?,
+        match (button, last) {
+            (DemoButton::Kill, None) => {}
+            (DemoButton::Kill, Some(node)) => {
+                nodes.kill(&[node]).await?;
+                screen.line(format!("{} is dead. 'potluck cluster status' follows the repair.", nodes.label(node)))?;
+            }
+            (DemoButton::Revive, _) => {
+                nodes.revive().await?;
+                screen.line("All nodes run again.")?;
+            }
         }
     }
     Ok(())
+}
+
+async fn serve_dashboard(nodes: &Nodes, buttons: mpsc::Sender<DemoButton>) -> anyhow::Result<(Dashboard, Group)> {
+    let founder = nodes.running().next().context("no node runs")?.core();
+    let cluster = ClusterLabel::of(founder.identity.cert.cluster().short());
+    let scrape = Scrape { page: founder.http.context("the founder has no page")?, token: None, interval: INTERVAL };
+    let (prometheus, child) = Prometheus::start(&scrape.write(&nodes.folder().join("dashboard"))?).await?;
+    Ok((Dashboard::serve(prometheus, cluster, Some(buttons)).await?, child))
+}
+
+/// Blocks until the input ends. A line that comes while the demo is busy is dropped.
+fn read_keys(buttons: &mpsc::Sender<DemoButton>) {
+    for line in std::io::stdin().lines().map_while(Result::ok) {
+        let _ = match line.trim() {
+            "" => buttons.try_send(DemoButton::Kill),
+            "back" => buttons.try_send(DemoButton::Revive),
+            _ => continue,
+        };
+    }
 }

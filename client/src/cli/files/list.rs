@@ -15,6 +15,8 @@ use crate::os::NameBytes;
 use crate::session::Reader;
 use crate::tasks::json::{entry_object, kind_name};
 use crate::tasks::lookup::{find, link_target};
+use crate::tasks::pieces::{self, FilePieces, PieceHolder};
+use crate::tasks::waiting;
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::{ExitCode, dates, human};
 
@@ -190,9 +192,20 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
                 }
             }
         }
+        let pieces = match entry.kind == Kind::File && stat.options.sources.is_empty() {
+            true => waiting(screen, "the machines", Box::pin(pieces::of_file(&session, &reader, &entry))).await,
+            false => Ok(None),
+        };
+        let pieces = pieces.unwrap_or_else(|why| {
+            screen.warn(format!("cannot tell where the pieces of {} are: {why}", human::name(&key)));
+            None
+        });
         if screen.json {
             let mut value = entry_object(&key, &entry, target.as_deref());
             value["stored"] = stored(&entry).into();
+            if let Some(pieces) = &pieces {
+                value["pieces"] = serde_json::to_value(pieces)?;
+            }
             if entry.kind == Kind::Dir {
                 value["entries"] = entries.into();
                 value["bytes"] = bytes.into();
@@ -218,10 +231,29 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
         }
         table.fact("mode", format!("{:04o}", entry.mode));
         table.fact("changed", date_of(&entry));
+        pieces.iter().for_each(|pieces| add_pieces(&mut table, pieces));
         screen.line(table.render(screen))?;
     }
     session.close().await;
     Ok(warn_of_unlisted(screen, &unlisted))
+}
+
+fn add_pieces(table: &mut Table, pieces: &FilePieces) {
+    for (at, PieceHolder { machine, zone, pieces, .. }) in pieces.holders.iter().enumerate() {
+        let zone = if zone == machine { String::new() } else { format!(", zone {}", human::name(zone.as_bytes())) };
+        table.fact(if at == 0 { "pieces" } else { "" }, format!("{pieces} on {machine}{zone}"));
+    }
+    if !pieces.away.is_empty() {
+        table.fact("away", pieces.away.join(", "));
+    }
+    table.fact(
+        "may fail",
+        match pieces.may_fail {
+            None => "it cannot be read now: too few of its pieces are on machines that answer".into(),
+            Some(0) => "none of these machines: the file needs them".into(),
+            Some(count) => format!("any {count} of these machines, for its contents"),
+        },
+    );
 }
 
 /// Where a file's bytes are, in words.

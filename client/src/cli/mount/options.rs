@@ -48,7 +48,7 @@ pub(super) struct MountOptions {
     /// How often to look for the changes of other devices [default: 5s]
     #[arg(long, value_name = "TIME", value_parser = refresh)]
     refresh: Option<Duration>,
-    /// Disk space for changes that wait, and as much again for data that was read [default: 10GB]
+    /// Disk space for changes that wait, and as much again for data that was read or written [default: 10GB]
     #[arg(long, value_name = "SIZE", value_parser = cache_size)]
     cache_size: Option<u64>,
     /// Show all snapshots instead of the present files

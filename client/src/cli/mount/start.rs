@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 use crate::cli::context::Context;
 use crate::cli::options::Which;
 use crate::human;
-use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts};
+use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts, note_conflicts};
 use crate::session::{Session, SessionError, State};
 use crate::tasks::selection::pick;
 use crate::tasks::waiting;
@@ -83,6 +83,10 @@ async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, w
         let mut new = tokio::time::timeout(LOOKING_BACK, new_conflicts(&before, &after)).await.unwrap_or_default();
         new.retain(|conflict| !state.conflicts.contains(conflict));
         context.tell_conflicts(&new);
+        new.extend_from_slice(&state.conflicts);
+        if !new.is_empty() {
+            note_conflicts(session.folder(), &new, session.now_ms());
+        }
     }
     Ok(state)
 }

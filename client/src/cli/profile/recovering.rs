@@ -19,8 +19,8 @@ use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::{MachineError, OWN_NODE};
+use crate::operations::selection::keep_folders;
 use crate::os::may_write;
-use crate::page::selection::keep_folders;
 use crate::session::{Home, Session, SessionError, VaultFolder};
 use crate::vault::keyfile::Protection;
 

@@ -91,7 +91,7 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
             if rotates {
                 mark_rotating(vault, &key.folder)?;
             } else if may_rotate && !is_asked {
-                let folder = human::name(key.folder.as_bytes());
+                let folder = human::shell_word(&key.folder);
                 screen
                     .note(format!("if its program deletes its own old backups, run: potluck gaps --rotates {folder}"));
             }

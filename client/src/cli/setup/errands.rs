@@ -2,13 +2,14 @@
 //! before its button acts.
 //!
 //! It is a process of its own, so that the desktop asks once for an administrator's rights, and no words stay in the
-//! agent's memory. It decides nothing that a command would not.
+//! agent's memory. It only asks and shows: the rules are in `operations`.
 
 mod backups;
 mod club;
 mod form;
 mod gifts;
 mod machine;
+mod new_words;
 
 use serde::Deserialize;
 
@@ -22,20 +23,26 @@ use crate::page::Key;
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 enum Errand {
     Address,
+    Dht,
     Space,
     Start,
     FreeDeleted,
+    NewWords,
     Move,
     JoinAgain,
     Leave,
     Uninstall,
     Invite,
+    CancelInvite,
     Confirm {
         machines: Vec<String>,
     },
     Remove {
         machines: Vec<String>,
         vaults: Vec<String>,
+        /// The machines may be a thief's.
+        #[serde(default)]
+        for_good: bool,
     },
     Scheme,
     HandOver,
@@ -60,17 +67,20 @@ pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
     let page = Dialogue { context };
     match read_line()? {
         Errand::Address => machine::address(&page),
-        Errand::Space => Box::pin(machine::space(&page)).await,
+        Errand::Dht => machine::dht(&page),
+        Errand::Space => machine::space(&page),
         Errand::Start => machine::start(&page),
-        Errand::FreeDeleted => backups::free_deleted(&page),
+        Errand::FreeDeleted => Box::pin(backups::free_deleted(&page)).await,
+        Errand::NewWords => Box::pin(new_words::move_to_new_words(&page)).await,
         Errand::Move => machine::move_to_disk(&page),
         Errand::JoinAgain => Box::pin(machine::join_again(&page)).await,
         Errand::Leave => Box::pin(machine::leave(&page)).await,
         Errand::Uninstall => Box::pin(machine::uninstall(&page)).await,
-        Errand::Invite => Box::pin(club::invite(&page)).await,
+        Errand::Invite => club::invite(&page),
+        Errand::CancelInvite => club::cancel_invite(&page),
         Errand::Confirm { machines } => club::confirm(&page, &machines),
-        Errand::Remove { machines, vaults } => Box::pin(club::remove(&page, &machines, &vaults)).await,
-        Errand::Scheme => Box::pin(club::scheme(&page)).await,
+        Errand::Remove { machines, vaults, for_good } => club::remove(&page, &machines, &vaults, for_good),
+        Errand::Scheme => club::scheme(&page),
         Errand::HandOver => club::hand_over(&page),
         Errand::TakeOver => club::take_over(&page),
         Errand::Erase { key } => Box::pin(backups::erase(&page, &key.0)).await,

@@ -4,7 +4,9 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_node::control::{Admits, InviteTerms, Invited, OpenInvite, Text};
 use potluck_proto::human::{ByteSize, Span};
+use potluck_proto::id::NodeId;
 use serde_json::json;
 
 use crate::ExitCode;
@@ -14,7 +16,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::human;
-use crate::machine::node::{InviteOptions, OwnNode};
+use crate::machine::node::OwnNode;
+use crate::operations::invite::{AbsentMachine, Inviter};
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
@@ -45,19 +48,32 @@ pub(crate) struct Invite {
 
 pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
     let (screen, node) = (context.screen, OwnNode::find(host(context), args.data.clone())?);
-    if let Some(flag) =
-        args.cancel.as_ref().map(|name| format!("--cancel={name}")).or(args.list.then(|| "--list".into()))
-    {
-        let said = node.invites(&Vec::from_iter([flag].into_iter().chain(screen.json.then(|| "--json".into()))))?;
-        said.lines().try_for_each(|line| screen.line(line))?;
+    let inviter = Inviter::of(&node)?;
+    if args.list || args.cancel.is_some() {
+        let lines = OpenInvite::lines(&inviter.open(args.cancel.clone())?, args.cancel.is_some(), screen.json);
+        lines.iter().try_for_each(|line| screen.line(line))?;
         return Ok(ExitCode::Success);
     }
-    let replace = match (&args.replace, &args.name) {
-        (None, Some(name)) => offer_replacement(screen, &node, name)?,
-        (named, _) => named.clone(),
+    let replaces = match (&args.replace, &args.name) {
+        (Some(typed), _) => Some(inviter.find(typed)?),
+        (None, Some(name)) => offer_replacement(screen, &inviter, name)?,
+        (None, None) => None,
     };
-    let (zone, replace) = (args.name.as_deref(), replace.as_deref());
-    let token = &node.invite(&InviteOptions { zone, replace, quota: args.quota, valid_for: args.valid_for })?;
+    let mut terms = InviteTerms {
+        name: args.name.clone().unwrap_or_default(),
+        quota: args.quota.map(|size| size.0),
+        valid_for: args.valid_for.0,
+        replaces: replaces.map(Text),
+        ..InviteTerms::usual(Admits::Both)
+    };
+    let Invited { token, name, remarks, .. } = &inviter.apply(&terms)?;
+    // A token changes nothing until it is used, so the forecast may follow it.
+    terms.name.clone_from(name);
+    match inviter.preview(&terms) {
+        Ok(forecast) => eprintln!("{forecast}"),
+        Err(why) => eprintln!("warning: the consequences cannot be shown: {why}"),
+    }
+    remarks.iter().for_each(|remark| eprintln!("{remark}"));
     if screen.json {
         screen.object(&json!({ "token": token }))?;
     } else if screen.is_watched() {
@@ -75,15 +91,16 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
 }
 
 /// The absent machine of that name which the new one replaces, if the user says that there is one.
-fn offer_replacement(screen: &Screen, node: &OwnNode<'_>, name: &str) -> anyhow::Result<Option<String>> {
-    for (id, label) in node.absent_namesakes(name)? {
+fn offer_replacement(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<Option<NodeId>> {
+    for AbsentMachine { node, label } in inviter.absent_namesakes(name) {
+        let id = node.short();
         if !screen.is_watched() || !std::io::stdin().is_terminal() {
             screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));
         } else if prompt::yes(
             &format!("{label} is absent. Is it gone for good, and does the new machine replace it?"),
             false,
         )? {
-            return Ok(Some(id));
+            return Ok(Some(node));
         }
     }
     Ok(None)

@@ -14,7 +14,7 @@ use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;
-use crate::{ExitCode, human, machine};
+use crate::{ExitCode, human, operations};
 
 #[derive(Debug, Args)]
 pub(crate) struct Leave {
@@ -38,7 +38,7 @@ pub(crate) struct Leave {
 }
 
 pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
-    let (screen, leave) = (context.screen, machine::leave::Leave::survey(host(context), args.data)?);
+    let (screen, leave) = (context.screen, operations::leave::Leave::survey(host(context), args.data)?);
     if args.cancel {
         return cancelled(context, leave.cancel()?);
     }

@@ -24,7 +24,7 @@ use crate::cli::{open, signalled};
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::{Report, recovery_object};
-use crate::machine::ways::{self, Loss, Way, Wishes};
+use crate::operations::ways::{self, Loss, Way, Wishes};
 use crate::session::home::expanded;
 use crate::session::{Copies, VaultFolder};
 use crate::{ExitCode, dates, human};
@@ -115,7 +115,8 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     context.options.sources.clear();
     let context = &context;
     let vault = host(context).chosen_vault()?;
-    let known = Report::of(&vault, (context.environment.clock)())?.and_then(|report| report.recovery);
+    let began_ms = (context.environment.clock)();
+    let known = Report::of(&vault, began_ms)?.and_then(|report| report.recovery);
     let is_unfinished = Recovery::unfinished(&vault).is_some();
     // After the end, a person or a computer's name asks for a new recovery.
     if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
@@ -123,7 +124,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
             AgentFolder::of(&context.home).request(&vault)?;
             open::start(context)?;
         }
-        return watch(context, &vault).await;
+        return watch(context, &vault, began_ms).await;
     }
     needs_terminal(args.yes)?;
     let words = args.sheet.as_deref().or(context.options.words.as_deref());
@@ -159,7 +160,7 @@ async fn without_club(context: &Context<'_>, folders: &Folders, args: &Recover) 
 }
 
 /// Shows the agent's progress until the files are back, or one of its runs has ended without them.
-pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<ExitCode> {
+pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: u64) -> anyhow::Result<ExitCode> {
     let (screen, clock) = (context.screen, &context.environment.clock);
     let read = || Report::of(vault, clock())?.context("the agent no longer looks after this vault");
     let last_run = |report: &Report| {
@@ -169,8 +170,8 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder) -> anyhow:
     if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
         screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
     }
-    // A recovery that has ended with something missing gets one more try.
-    let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).map(|_| clock());
+    // A recovery that had ended with something missing before this command began gets one more try.
+    let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).filter(|ms| *ms < began_ms).map(|_| clock());
     if retry_ms.is_some() {
         screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
         AgentFolder::of(&context.home).request(vault)?;

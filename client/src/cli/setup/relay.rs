@@ -3,6 +3,8 @@
 use std::io::{BufRead, Read};
 use std::path::Path;
 
+use potluck_engine::message::Message;
+use potluck_node::control::Decision;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -13,15 +15,18 @@ use crate::cli::machine::host;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
+use crate::machine::MachineError;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::host::Passphrase;
 use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
-use crate::machine::ways::{self, Answer, Guide, Question, Way, Wishes};
-use crate::page::selection::on_disk;
+use crate::operations::govern::Governor;
+use crate::operations::selection::on_disk;
+use crate::operations::ways::{self, Answer, Guide, Question, Way, Wishes};
 use crate::session::VaultFolder;
 use crate::vault::keys::{VaultSecret, WORD_COUNT};
 use crate::vault::sheet::RecoverySheet;
+use crate::{child, explain};
 
 /// Longest answer, in bytes.
 const ANSWER_LIMIT: u64 = 1 << 20;
@@ -33,14 +38,24 @@ pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
     let wishes = Wishes { asks: true, ..Wishes::default() };
     let arrived = Box::pin(ways::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
     let theft = arrived.locked_out.iter().flat_map(|out| theft_advice(&arrived.join.vault, out));
-    theft.chain(crate::os::lacks_disk_access()).for_each(|advice| context.screen.warn(advice));
-    Ok(AgentFolder::of(&context.home).request(&arrived.join.vault)?)
+    theft.chain(crate::os::lacks_disk_access().map(Message::plain)).for_each(|advice| context.screen.tell(advice));
+    // A recovery ends with a backup of its own.
+    if !arrived.recovers {
+        AgentFolder::of(&context.home).request(&arrived.join.vault)?;
+    }
+    Ok(())
 }
 
 /// `potluck agent reach`: prints what the node's doctor finds. Standard input has the cluster's key, if that is needed.
 pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
     let key = prompt::read_bounded(std::io::stdin().lock())?;
-    Ok(context.screen.raw(OwnNode::find(host(context), None)?.examine(deputy, &key)?.as_bytes())?)
+    let governor = Governor::find(host(context))?;
+    if let Some(deputy) = deputy {
+        let decisions = governor.machines(&[deputy.into()]).into_iter().map(Decision::Delegate).collect::<Vec<_>>();
+        anyhow::ensure!(!decisions.is_empty(), Message::plain("that machine is no member any more"));
+        governor.apply(decisions, governor.lacks_key().then_some(&key))?;
+    }
+    Ok(context.screen.object(&json!(governor.examine()?))?)
 }
 
 pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
@@ -52,8 +67,12 @@ pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
 }
 
 impl Relay<'_> {
-    pub(super) fn exchange(&self, question: Value, trouble: Option<&str>) -> anyhow::Result<Answer> {
-        self.0.raw(Zeroizing::new(format!("{}\n", json!({ "question": question, "trouble": trouble }))).as_bytes())?;
+    pub(super) fn exchange(&self, question: Value, trouble: Option<Message>) -> anyhow::Result<Answer> {
+        let mut asked = json!({ "question": question, "trouble": trouble });
+        if !child::sends_messages() {
+            child::flatten_messages(&mut asked);
+        }
+        self.0.raw(Zeroizing::new(format!("{asked}\n")).as_bytes())?;
         read_line()
     }
 
@@ -62,7 +81,7 @@ impl Relay<'_> {
         let (index, mut trouble) = (rand::random_range(0..WORD_COUNT), None);
         (paper["words"], paper["number"]) = (secret.words().into(), (index + 1).into());
         while !self.exchange(paper.clone(), trouble)?.text.trim().eq_ignore_ascii_case(secret.words()[index]) {
-            trouble = Some("that is not the right word");
+            trouble = Some(Message::plain("that is not the right word"));
         }
         Ok(())
     }
@@ -71,14 +90,14 @@ impl Relay<'_> {
 impl Guide for Relay<'_> {
     type Error = anyhow::Error;
 
-    fn ask(&self, question: &Question<'_>, trouble: Option<&str>) -> anyhow::Result<Answer> {
+    fn ask(&self, question: &Question<'_>, trouble: Option<&MachineError>) -> anyhow::Result<Answer> {
         // The page has all paths as a snapshot does.
         let local = |path: &Path| on_disk(path).unwrap_or_else(|| path.into());
         let mut shown = serde_json::to_value(question)?;
         if let Question::Folders { folders: Some(folders), .. } = question {
             shown["folders"] = folders.iter().map(|path| as_stored(path).to_string_lossy().into_owned()).collect();
         }
-        let mut answer = self.exchange(shown, trouble)?;
+        let mut answer = self.exchange(shown, trouble.map(|why| explain::error(why)))?;
         answer.folders.iter_mut().for_each(|path| *path = local(path.as_ref()).display().to_string());
         answer.skipped.iter_mut().for_each(|path| *path = local(path));
         if matches!(question, Question::Recovery(_)) && !answer.text.is_empty() {
@@ -94,10 +113,10 @@ impl Guide for Relay<'_> {
     fn words(&self, _: bool) -> anyhow::Result<VaultSecret> {
         let mut trouble = None;
         loop {
-            let answer = self.ask(&Question::Words { needs_address: false }, trouble.as_deref())?;
+            let answer = self.ask(&Question::Words { needs_address: false }, trouble.as_ref())?;
             match VaultSecret::from_words(&answer.text) {
                 Ok(words) => return Ok(words),
-                Err(why) => trouble = Some(why.to_string()),
+                Err(why) => trouble = Some(MachineError::Garbled(Message::plain(why))),
             }
         }
     }
@@ -105,7 +124,9 @@ impl Guide for Relay<'_> {
     fn passphrase(&self, need: PassphraseUse, _: &VaultFolder, _: bool) -> anyhow::Result<Passphrase> {
         match need {
             PassphraseUse::Opening => {
-                Err(Usage("this vault has a passphrase: run 'potluck join' at a terminal".into()).into())
+                let text = "this vault has a passphrase: run 'potluck join' at a terminal";
+                let plain = "Your backups have a passphrase, and only a terminal can ask for that.";
+                Err(anyhow::Error::new(Usage(text.into())).context(Message::new(plain, text)))
             }
             _ => Ok(None),
         }

@@ -31,6 +31,12 @@ pub(crate) enum Service {
         #[arg(long)]
         erase: bool,
     },
+    /// Carry out the one request to a node that arrives on standard input
+    Call {
+        /// The node's folder
+        #[arg(long)]
+        data: PathBuf,
+    },
     /// Run the commands that arrive on standard input, for a set-up on the page
     Helper,
     /// What Windows itself starts: the service, or a step as an administrator
@@ -38,11 +44,12 @@ pub(crate) enum Service {
 }
 
 impl Service {
-    pub(crate) fn run(self) -> anyhow::Result<()> {
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Prepare { disk } => service::prepare(&disk, tell)?,
             Self::Start { user, anew } => service::start(user, anew, tell)?,
             Self::Remove { erase } => service::remove(erase)?,
+            Self::Call { data } => elevation::answer(&data, std::io::stdin(), std::io::stdout()).await?,
             Self::Helper => elevation::help(std::io::stdin(), std::io::stdout().lock())?,
             Self::System { words } => service::for_system(&words)?,
         }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::message::capital;
 use potluck_proto::human::ByteSize;
 use zeroize::Zeroizing;
 
@@ -13,10 +14,11 @@ use crate::cli::sheet::{self, NewSheet};
 use crate::cli::terminal::words::words_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::human;
+use crate::machine::MachineError;
 use crate::machine::host::Passphrase;
 use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
-use crate::machine::ways::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
+use crate::operations::ways::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
 use crate::session::VaultFolder;
 use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
@@ -116,7 +118,7 @@ fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &
          goes into {aside}.\n{}",
         human::size(*bytes),
         human::date(*time_ms),
-        [&notes[..], settings].concat().join("\n")
+        Vec::from_iter(notes.iter().chain(settings).map(ToString::to_string)).join("\n")
     )
 }
 
@@ -204,10 +206,10 @@ impl Terminal<'_> {
 impl Guide for Terminal<'_> {
     type Error = anyhow::Error;
 
-    fn ask(&self, question: &Question<'_>, trouble: Option<&str>) -> anyhow::Result<Answer> {
+    fn ask(&self, question: &Question<'_>, trouble: Option<&MachineError>) -> anyhow::Result<Answer> {
         let mut answer = Answer::default();
-        if let Some(mut letters) = trouble.map(str::chars) {
-            eprintln!("{}{}.", letters.next().unwrap_or_default().to_uppercase(), letters.as_str());
+        if let Some(trouble) = trouble {
+            eprintln!("{}.", capital(&trouble.to_string()));
         }
         match *question {
             Question::Way => way(&mut answer)?,
@@ -264,7 +266,7 @@ impl Guide for Terminal<'_> {
                                 and a port?";
                 answer.yes = prompt::yes(question, true)?;
             }
-            Question::Dht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nPublish them?"), false)?,
+            Question::Dht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nPublish it?"), false)?,
             Question::Door { forward, has_refused } => {
                 if trouble.is_none() {
                     eprintln!(

@@ -59,7 +59,10 @@ impl<'a> Console<'a> {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
             FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),
             FileError::Unmounted => {
-                format!("{path}: {reason}. If the disk is gone for good, run this once with --disk-gone {path}")
+                format!(
+                    "{path}: {reason}. If the disk is gone for good, run this once with --disk-gone {}",
+                    human::shell_word(&path)
+                )
             }
             reason => format!("{path}: {}", failure::text(&reason.into())),
         };

@@ -1,5 +1,7 @@
 //! What a search of a vault for its own words has found.
 
+use potluck_engine::message::Message;
+
 use super::screen::Screen;
 use crate::human;
 use crate::session::SessionError;
@@ -12,11 +14,13 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
         let ids = Vec::from_iter(file.snapshots.iter().map(|id| human::short(id))).join(" ");
         let present = file.present.then(|| "remove it with 'potluck rm'".to_string());
         let steps = present.into_iter().chain((!ids.is_empty()).then(|| format!("run 'potluck forget {ids}'")));
-        screen.warn(format!(
+        let plain = format!("Your backups hold your 24 words, in {}. A thief may have read them there.", file.path);
+        let text = format!(
             "the vault has its 24 words in {}, where a thief with a locked machine can read them. To end that, {}",
             file.path,
             Vec::from_iter(steps).join(", and ")
-        ));
+        );
+        screen.tell(Message::new(plain, text));
     }
     if !found.files.is_empty() {
         screen.warn(
@@ -25,9 +29,10 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
              move --help'",
         );
     } else if !found.complete {
-        screen.warn(
+        screen.tell(Message::new(
+            "Not all backups could be searched for your 24 words. If you have ever backed them up, a thief may have them.",
             "not all files were searched for the words. If you have ever backed your sheet up, use 'potluck find'",
-        );
+        ));
     }
     found
 }
@@ -36,9 +41,11 @@ pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionErro
 pub(crate) fn tell_of_search(screen: &Screen, found: Result<Exposure, SessionError>, knows_time: bool) {
     warn_of_words(screen, found);
     if !knows_time {
-        screen.warn(
+        screen.tell(Message::new(
+            "The thief may have changed files before the last backup. If one looks wrong, “Find files” has its \
+             earlier versions.",
             "without the time of the theft, the newest snapshots and changes may be the thief's: look at 'potluck \
              snapshots' before you restore",
-        );
+        ));
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal};
 use std::sync::Arc;
 
 use owo_colors::{OwoColorize, Style};
+use potluck_engine::message::Message;
 use potluck_proto::sync::Mutex;
 
 use super::qr;
@@ -12,7 +13,7 @@ use crate::cli::options::Options;
 use crate::cli::os;
 use crate::cli::process;
 use crate::cluster::members::Absentees;
-use crate::{ExitCode, human};
+use crate::{ExitCode, child, human};
 
 /// Most columns of a warning or an error, however long the input that it quotes.
 const MESSAGE_COLUMNS: usize = 2000;
@@ -91,6 +92,13 @@ impl Screen {
         process::err(value);
     }
 
+    fn side_message(&self, mut line: serde_json::Value, message: &Message) {
+        if child::sends_messages() {
+            line["message"] = serde_json::json!(message);
+        }
+        self.side_object(&line);
+    }
+
     /// `text` in a style, for standard output.
     pub(crate) fn paint(&self, text: impl Display, style: Style) -> String {
         if self.out_colour { text.style(style).to_string() } else { text.to_string() }
@@ -129,9 +137,15 @@ impl Screen {
 
     /// Prints a warning on standard error, even with `--quiet`.
     pub(crate) fn warn(&self, text: impl Display) {
-        let text = message(&text.to_string());
+        self.tell(Message::folded(text.to_string()));
+    }
+
+    /// The same for a warning that also has words for the page.
+    pub(crate) fn tell(&self, mut warning: Message) {
+        warning.text = message(&warning.text);
+        let text = &warning.text;
         if self.json {
-            return self.side_object(&serde_json::json!({ "warning": text }));
+            return self.side_message(serde_json::json!({ "warning": text }), &warning);
         }
         let label = if self.err_colour { "warning:".yellow().bold().to_string() } else { "warning:".into() };
         process::err(format_args!("{label} {text}"));
@@ -168,10 +182,16 @@ impl Screen {
 
     /// Prints the error that ends the command.
     pub(crate) fn error(&self, text: &str, code: ExitCode) {
+        self.fail(Message::folded(text), code);
+    }
+
+    /// The same for an error that also has words for the page.
+    pub(crate) fn fail(&self, mut error: Message, code: ExitCode) {
         let absence = if code == ExitCode::Unavailable { self.absence() } else { String::new() };
-        let text = message(&format!("{text}{absence}"));
+        error.text = message(&format!("{}{absence}", error.text));
+        let text = &error.text;
         if self.json {
-            return self.side_object(&serde_json::json!({ "error": text, "code": code.number() }));
+            return self.side_message(serde_json::json!({ "error": text, "code": code.number() }), &error);
         }
         let label = if self.err_colour { "potluck:".red().bold().to_string() } else { "potluck:".into() };
         process::err(format_args!("{label} {text}"));

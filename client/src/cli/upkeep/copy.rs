@@ -139,7 +139,7 @@ pub(crate) async fn update(
     )?;
     let updated = updated?;
     if updated.lost > 0 {
-        let (blocks, name) = (human::count(updated.lost, "lost block"), human::path(path));
+        let (blocks, name) = (human::count(updated.lost, "lost block"), human::shell_word(path));
         screen.warn(format!("the copy lacks {blocks}: 'potluck check --from {name}' names the files"));
     }
     if updated.lost > 0 && updated.leftovers > 0 {

@@ -138,7 +138,7 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         )?;
         screen.remark(format!(
             "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
-            add.name,
+            human::shell_word(&add.name),
             if session.guard().epoch == 0 { "; and after that too, if they run a node" } else { "" }
         ))?;
     }

@@ -43,6 +43,12 @@ pub(crate) struct MoveVault {
     pub(super) options: Options,
 }
 
+/// Moves the chosen vault into the one with this `name`, and then deletes it. The member has agreed to that.
+#[cfg(feature = "embedded")]
+pub(in crate::cli) async fn move_into(context: &Context<'_>, name: &str) -> anyhow::Result<ExitCode> {
+    run(context, MoveVault { to: name.into(), at: None, keep: false, yes: true, options: Options::default() }).await
+}
+
 pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
     let (screen, ends, name) =
         (context.screen, !args.keep && args.at.is_none() && context.options.sources.is_empty(), &args.to);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::message::{Message, Remedy};
 use serde_json::json;
 
 use super::{Keeping, named_folder, new_folder, protection, show_found};
@@ -169,37 +170,81 @@ pub(crate) fn tell_of_theft(screen: &Screen, vault: &VaultFolder, out: &LockedOu
     Ok(code)
 }
 
-/// What is left to do about the stolen machine's node and about the words, and what is still missing.
-pub(crate) fn theft_advice(vault: &VaultFolder, out: &LockedOut) -> [String; 3] {
+/// The steps that remain after a theft, in their order: the stolen machine's node, the words, and what is missing.
+pub(crate) fn theft_advice(vault: &VaultFolder, out: &LockedOut) -> [Message; 3] {
+    [eviction(vault, out), new_words(vault, out), still_missing(out)]
+}
+
+fn eviction(vault: &VaultFolder, out: &LockedOut) -> Message {
     let (label, id) = out.node.clone().unwrap_or_else(|| ("a node".into(), "NAME".into()));
-    let mut evict = format!(
+    let mut text = format!(
         "If {} ran on that machine, the founder now runs 'potluck node evict {id}' on the founder's machine. If that is \
          the stolen one, follow \"A stolen founder\" in the manual's page on theft. It needs the cluster's 24 words.",
         human::name(label.as_bytes())
     );
+    let mut guests = String::new();
     if !out.admitted.is_empty() {
         let names = human::name(out.admitted.join(", ").as_bytes());
-        evict += &format!("\nIt has admitted {names}. Is any of them the thief's?");
+        guests = format!("It has admitted {names}. Is any of them the thief's?");
+        text += &format!("\n{guests}");
     }
-    let advice = format!(
-        "the thief has your 24 words, and can still read and delete everything. Then move into a vault with new words, \
-         with a token from the founder: 'potluck vault create TOKEN --name new', then 'potluck vault move --vault {} --to \
-         new'",
-        vault.name()
-    );
-    let words = match out.secret_exposed {
-        true => format!(
-            "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen one, \
-             {advice}"
-        ),
-        false => format!("If the stolen machine was not locked, {advice}."),
+    let table = vault.known_members().ok();
+    let node = table.iter().flat_map(|table| table.labels().into_keys()).find(|it| it.short() == id);
+    let Some((node, table)) = node.zip(table.as_ref()) else {
+        return Message::new(
+            "If the stolen computer gave space, ask the founder to remove its machine from the club.",
+            text,
+        );
     };
-    [evict, words, still_missing(out)]
+    let name = table.plain_label(&node);
+    let step = match table.is_stolen(&node) {
+        true => {
+            format!(
+                "{name} can no longer open your backups. But it is still one of the club's machines, so Potluck has \
+                 asked the founder to shut it out of the club too."
+            )
+        }
+        false => format!("If your machine {name} was the stolen computer, ask the founder to remove it from the club."),
+    };
+    let plain =
+        format!("{step} If you have the founder's paper with the club's key, you can do that here yourself. {guests}");
+    Message::new(plain.trim_end(), text).offering(&Remedy::EvictMachine { node })
 }
 
-fn still_missing(out: &LockedOut) -> String {
+fn new_words(vault: &VaultFolder, out: &LockedOut) -> Message {
+    const DANGER: &str = "the thief has your 24 words, and can still read and delete everything";
+    let advice = format!(
+        "{DANGER}. Then move into a vault with new words, with a token from the founder: 'potluck vault create TOKEN \
+         --name new', then 'potluck vault move --vault {} --to new'",
+        vault.name()
+    );
+    let cure = "In that case, move your backups to new words.";
+    let message = match out.secret_exposed {
+        true => Message::new(
+            format!(
+                "One of your computers seems to have stored the words. If that is the stolen one, {DANGER}. {cure}"
+            ),
+            format!(
+                "it seems that a machine of this vault was never locked, or could read the words. If that is the stolen \
+                 one, {advice}"
+            ),
+        ),
+        false => Message::new(
+            format!(
+                "If your recovery sheet was stolen too, or you kept it as a file on that computer, {DANGER}. {cure}"
+            ),
+            format!("If your 24 words were stored on the stolen computer, {advice}."),
+        ),
+    };
+    message.offering(&Remedy::NewWords)
+}
+
+fn still_missing(out: &LockedOut) -> Message {
     let (Some(undone), Some(snapshots)) = (&out.undone, out.still_missing) else {
-        return "It is not known whether anything is still missing: run this again when more machines are up.".into();
+        let doubt = "It is not known whether anything is still missing";
+        let plain = format!("{doubt}. Look at the deleted files when more machines are on.");
+        return Message::new(plain, format!("{doubt}: run this again when more machines are up."))
+            .offering(&Remedy::FindDeleted);
     };
     let mut missing = Vec::from_iter(out.still_lost.iter().map(|large| large.text()));
     missing
@@ -208,7 +253,17 @@ fn still_missing(out: &LockedOut) -> String {
         format!("{} from before that time, which 'potluck undelete' lists", human::count(snapshots, "snapshot"))
     }));
     match missing.is_empty() {
-        true => "Nothing that the history has is missing now.".into(),
-        false => format!("Still missing: {}.", missing.join("; ")),
+        true if undone.snapshots + undone.files > 0 => Message::new(
+            "The recovery has undone recent removals from your backups, as they may have been the thief's. If one was \
+             yours, you can repeat it under “Find files”.",
+            "No backup is missing now. All recent deletions are undone, as they may have been the thief's. If one was \
+             yours, repeat it.",
+        ),
+        true => Message::new("The thief has deleted none of your backups.", "No backup is missing now."),
+        false => Message::new(
+            "Some of what was deleted has not come back.",
+            format!("Still missing: {}.", missing.join("; ")),
+        )
+        .offering(&Remedy::FindDeleted),
     }
 }

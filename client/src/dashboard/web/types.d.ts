@@ -9,12 +9,14 @@ export interface Field {
   unit?: string;
   displayName?: string;
   color?: { fixedColor: string };
-  mappings?: { options: Record<string, { text: string }> }[];
+  custom?: { stacking: { mode: string } };
+  "custom.cellOptions"?: { type: string };
+  mappings?: { options: Record<string, { text: string; color?: string }> }[];
   thresholds?: { steps: { color: string; value: number | null }[] };
 }
 
 export interface Panel {
-  id: number; type: "stat" | "table" | "timeseries"; title: string; description: string; gridPos: { w: number };
+  id: number; type: "stat" | "table" | "timeseries" | "piechart"; title: string; description: string; gridPos: { w: number };
   targets: { refId: string; legendFormat: string; result: Series[] }[];
   options: { textMode?: string };
   transformations?: { options: { renameByName?: Record<string, string>; indexByName?: Record<string, number> } }[];
@@ -24,4 +26,9 @@ export interface Panel {
   };
 }
 
-export interface Board { panels: Panel[]; start: number; end: number; step: number; is_demo: boolean }
+export interface Board { panels: Panel[]; absences: Series[]; start: number; end: number; step: number; is_demo: boolean }
+
+/** Its points go by the number of their step. */
+export interface Curve { name: string; colour: string; points: Map<number, number> }
+
+export interface Mark { at: number; verb: "went" | "returned"; machines: string[] }

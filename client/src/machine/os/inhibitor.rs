@@ -1,15 +1,16 @@
 //! Asks Linux or macOS not to sleep when it is idle.
 //!
-//! On Linux the desktop is asked first, because it has an idle timer of its own. logind's lock `idle` is only for
-//! machines without such a desktop: KDE would keep the screen on for it. The lock `sleep` is never taken, as it also
-//! stands in the way of a suspend that the user wants.
+//! No request may keep the screen from locking, or stand in the way of a suspend that the user wants. So on Linux only
+//! GNOME and KDE are asked, and logind if there is no desktop at all. Xfce, sway and their like honour only requests
+//! that also stop the screen lock. logind's lock `sleep` is never taken.
 
 use std::io;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::session_bus::Argument::{self, Number, Text};
-use super::session_bus::{BusObject, SessionBus};
+use super::session_bus::{BusObject, SessionBus, runtime_folder};
 
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
@@ -28,15 +29,18 @@ const GNOME: BusObject = BusObject {
     path: "/org/gnome/SessionManager",
     interface: "org.gnome.SessionManager",
 };
-const KDE_AND_XFCE: BusObject = BusObject {
+const KDE: BusObject = BusObject {
     service: "org.freedesktop.PowerManagement",
     path: "/org/freedesktop/PowerManagement/Inhibit",
     interface: "org.freedesktop.PowerManagement.Inhibit",
 };
 
+/// Xfce's power manager offers KDE's service too, but keeps the screen on for it.
+const XFCE: &str = "org.xfce.PowerManager";
+
 /// Each kind of desktop, with the arguments of its method `Inhibit`.
 const DESKTOPS: [(BusObject, &[Argument]); 2] =
-    [(GNOME, &[Text(WHO), Number(NO_WINDOW), Text(WHY), Number(SUSPEND)]), (KDE_AND_XFCE, &[Text(WHO), Text(WHY)])];
+    [(GNOME, &[Text(WHO), Number(NO_WINDOW), Text(WHY), Number(SUSPEND)]), (KDE, &[Text(WHO), Text(WHY)])];
 
 /// A request to stay awake. It ends when this is dropped, or the process is killed.
 pub(in crate::machine) enum Inhibitor {
@@ -44,6 +48,8 @@ pub(in crate::machine) enum Inhibitor {
     /// No desktop has answered. A program is started only at the next look, which spares short commands its cost.
     Pending,
     Program(KeeperProcess),
+    /// A desktop runs whose screen lock any request would stop.
+    Withheld,
     /// The program has failed too. A desktop may still come.
     Refused,
 }
@@ -64,8 +70,19 @@ impl Inhibitor {
             *self = Self::Desktop(request);
             return;
         }
+        if !IS_MACOS && has_display() {
+            if !matches!(self, Self::Withheld) {
+                tracing::warn!(
+                    "the machine may fall asleep meanwhile: this desktop would also keep its screen unlocked"
+                );
+            }
+            *self = Self::Withheld;
+            return;
+        }
         let kept = match self {
-            Self::Desktop(_) | Self::Pending => KeeperProcess::start().map(|keeper| *self = Self::Program(keeper)),
+            Self::Desktop(_) | Self::Pending | Self::Withheld => {
+                KeeperProcess::start().map(|keeper| *self = Self::Program(keeper))
+            }
             Self::Program(keeper) => keeper.check(),
             Self::Refused => Ok(()),
         };
@@ -74,6 +91,15 @@ impl Inhibitor {
             *self = Self::Refused;
         }
     }
+}
+
+/// Whether this user has a Wayland session, or anybody has an X server. Their screen locks obey logind's lock `idle`.
+fn has_display() -> bool {
+    let has_socket = |folder: &Path, prefix: &str| {
+        let mut entries = folder.read_dir().into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()))
+    };
+    has_socket(&runtime_folder(), "wayland-") || has_socket(Path::new("/tmp/.X11-unix"), "X")
 }
 
 /// A desktop keeps the request for as long as the connection is open.
@@ -90,6 +116,9 @@ impl DesktopRequest {
             return None;
         }
         let mut bus = SessionBus::connect().inspect_err(|error| tracing::trace!(%error, "no session bus")).ok()?;
+        if bus.owner_of(XFCE).is_ok() {
+            return None;
+        }
         let (service, owner) = DESKTOPS.iter().find_map(|(desktop, arguments)| {
             let owner = bus.owner_of(desktop.service).ok()?;
             bus.call(desktop, "Inhibit", arguments)

@@ -118,11 +118,14 @@ impl SessionBus {
     }
 }
 
+/// Where the sockets of this user's sessions lie. cron does not set the variable.
+pub(super) fn runtime_folder() -> PathBuf {
+    std::env::var_os("XDG_RUNTIME_DIR").map_or_else(|| format!("/run/user/{}", user_id()).into(), PathBuf::from)
+}
+
 fn open_socket() -> io::Result<UnixStream> {
     let Ok(addresses) = std::env::var("DBUS_SESSION_BUS_ADDRESS") else {
-        // cron sets neither variable.
-        let folder = std::env::var_os("XDG_RUNTIME_DIR").unwrap_or_else(|| format!("/run/user/{}", user_id()).into());
-        return UnixStream::connect(PathBuf::from(folder).join("bus"));
+        return UnixStream::connect(runtime_folder().join("bus"));
     };
     let mut keys = addresses.split(';').filter_map(|it| it.strip_prefix("unix:")).flat_map(|keys| keys.split(','));
     let socket = keys.find_map(|key| match key.split_once('=')? {

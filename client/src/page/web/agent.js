@@ -1,5 +1,6 @@
 // Calls to the agent. The secret stays in this tab, and travels only in a header.
 /** @import { Calls, Entry, SearchEnd } from "./types" */
+import { Failure } from "./dom.js";
 
 /**
  * @param {string} path
@@ -29,12 +30,12 @@ export async function ask(name, values, signal) {
   const body = JSON.stringify({ call: name, ...values });
   const response = await post("/call", sessionStorage.getItem("secret"), { body, signal }).catch(() => null);
   signal?.throwIfAborted();
-  if (!response) throw new Error("Potluck does not answer. Open it again from your menu of programs");
+  if (!response) throw new Failure("Potluck does not answer. Open it again from your menu of programs.");
   if (response.status === 401) {
     sessionStorage.clear();
     dispatchEvent(new Event("locked"));
   }
-  if (!response.ok) throw new Error(await response.text());
+  if (!response.ok) throw new Failure(await response.json().catch(() => "Potluck has refused that."));
   return response;
 }
 
@@ -65,5 +66,5 @@ export async function search(query, signal, found) {
       found(line);
     }
   }
-  throw new Error("the search has broken off");
+  throw new Failure("The search has broken off.");
 }

@@ -1,7 +1,7 @@
 // Gets files back: as a download, to their place, or into a folder.
 /** @import { Entry, Putting, Source } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, count, date, fill, make, part, size, typed } from "./dom.js";
+import { attempt, choose, count, date, fill, make, part, size, told, typed } from "./dom.js";
 import { errandButton } from "./errand.js";
 import { chooseFolder } from "./folders.js";
 
@@ -24,17 +24,16 @@ export function actions(entries, sources, said) {
   };
   const [first] = entries;
   const what = `/${first?.folder}${first?.name}${entries.length > 1 ? ` and ${entries.length - 1} more` : ""}`;
-  const inPlace = [
-    button("Put back, keep both", () => put({ replace: false }), "main"),
-    button("Put back, replace…", async () => {
-      const other = sources.find((source) => !source.own);
-      const from = other ? `ANOTHER machine, ${other.host}` : date(sources[0]?.time_ms ?? 0);
-      const question = `Replace ${what} with the backup of ${from}? Changes that no backup has will be lost.`;
-      if (await agrees(question, "Replace")) await put({ replace: true });
-    }),
-  ];
+  const putBack = button("Put back", async () => {
+    if (!(await call("has-conflict", { items }))) return put({ replace: false });
+    const other = sources.find((source) => !source.own);
+    const from = other ? `ANOTHER computer, ${other.host}` : date(sources[0]?.time_ms ?? 0);
+    fill("conflict-text", `There is something else in the place of ${what}. “Keep both” puts the backup of ${from} beside it. “Replace” loses the changes that no backup has.`);
+    const answer = await choose("conflict");
+    if (answer) await put({ replace: answer === "replace" });
+  }, "main");
   return [
-    ...(sources.every((source) => source.has_places) ? inPlace : []),
+    ...(sources.every((source) => source.has_places) ? [putBack] : []),
     button("Into a folder…", async () => {
       const into = await chooseFolder();
       if (into) await put({ replace: false, into });
@@ -70,8 +69,8 @@ function show({ ended, cancelled, bytes, total, files, same, left_out: leftOut, 
     leftOut > 0 && `${leftOut} left out`,
   ];
   const result = cancelled ? "Cancelled. The finished files stay." : `${counts.filter(Boolean).join(", ")}.`;
-  const lines = ended ? [...places, ...problems.map((why) => `Left out: ${why}`)] : [];
-  fill("put-text", make("strong", {}, ended ? result : `Putting back ${total ? size(total) : ""}…`), ...lines.map((line) => make("p", {}, line)));
+  const lines = ended ? [...places.map((place) => [place]), ...problems.map((why) => ["Left out: ", ...told(why)])] : [];
+  fill("put-text", make("strong", {}, ended ? result : `Putting back ${total ? size(total) : ""}…`), ...lines.map((line) => make("div", {}, ...line)));
   part("putting").className = !ended ? "" : cancelled || leftOut + problems.length > 0 ? "warn" : "yes";
   Object.assign(typed("put-bar", HTMLProgressElement), { hidden: ended, value: bytes / (total || 1) });
   fill("put-end", ended ? "Done" : "Cancel");
@@ -89,7 +88,7 @@ export async function watchPutting(isNew) {
       show(putting);
       part("putting").hidden = false;
       if (isFirst) part("putting").focus();
-      if (putting.ended) return;
+      if (putting.ended) return void dispatchEvent(new Event("put-back"));
       await new Promise((resolve) => setTimeout(resolve, WATCH_MS));
     }
   } catch {

@@ -1,8 +1,9 @@
 // The members with their machines, and what this member may do about them.
 /** @import { Errand, Machine, Member, Role, Status } from "./types" */
 import { call } from "./agent.js";
-import { attempt, fill, make, part, size, span, typed } from "./dom.js";
+import { ago, attempt, fill, make, part, size, typed } from "./dom.js";
 import { askAgain, errandButton } from "./errand.js";
+import { remedyButtons } from "./problems.js";
 
 const STATES = new Map([["up", "on"], ["full", "on, but full"], ["leaving", "leaving"], ["excluded", "not trusted"]]);
 
@@ -10,7 +11,6 @@ const STATES = new Map([["up", "on"], ["full", "on, but full"], ["leaving", "lea
 const RECENT_MS = 7_200_000;
 
 const tells = typed("tells-club", HTMLInputElement);
-const ago = (/** @type {number} */ ms) => `${span((Date.now() - ms) / 1000)} ago`;
 const idsOf = (/** @type {Machine[]} */ machines) => machines.map(({ id }) => id);
 
 /** @param {[boolean, string, Errand, string?][]} offers */
@@ -18,9 +18,9 @@ const buttons = (offers) => offers.filter(([may]) => may).map(([, label, errand,
 
 /**
  * @param {Machine} machine
- * @param {boolean} mayRetire
+ * @param {boolean} governs The member may decide on this machine.
  */
-function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capacity, invites, vetted, seen_ms: seen }, mayRetire) {
+function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capacity, invites, vetted, seen_ms: seen }, governs) {
   const label = name ?? "A machine";
   const facts = [
     STATES.get(state) ?? (seen === null ? "off" : `off, last seen ${Date.now() - seen < RECENT_MS ? "in the last two hours" : ago(seen)}`),
@@ -29,8 +29,12 @@ function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capaci
     state === "lost" ? "the club goes on without it" : !vetted && "new",
   ];
   const dot = make("span", { className: `dot ${state}` });
-  const retire = buttons([[mayRetire && state === "away", "Retire…", { do: "remove", machines: [id], vaults: [] }, `Retire ${label}`]]);
-  return make("li", {}, make("div", {}, dot, make("bdi", {}, label), make("small", {}, facts.filter(Boolean).join(" · "))), ...retire);
+  const verb = state === "away" ? "Retire" : "Remove";
+  const decisions = buttons([
+    [governs && !vetted && state !== "lost", "Confirm…", { do: "confirm", machines: [id] }, `Confirm the machine ${label}`],
+    [governs && state !== "lost", `${verb}…`, { do: "remove", machines: [id], vaults: [] }, `${verb} the machine ${label}`],
+  ]);
+  return make("li", {}, make("div", {}, dot, make("bdi", {}, label), make("small", {}, facts.filter(Boolean).join(" · "))), ...decisions);
 }
 
 /**
@@ -40,12 +44,15 @@ function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capaci
  */
 function memberLine({ name, own, last_backup_ms: ms, nodes, vaults }, { shares }, { governs }) {
   const account = shares?.find((it) => it.name === name);
+  // After a join, the machines count anew, and have no figure for a moment.
+  const takes = account && (account.taken_bytes > 0 || ms === null) ? `, and takes ${size(account.taken_bytes)} of disk with spare copies` : "";
   const person = make("div", {},
     make("b", {}, make("bdi", {}, own ? `${name} (you)` : name)),
-    make("small", {}, account ? `Gives ${size(account.given_bytes)}, takes ${size(account.taken_bytes)}` : ""),
+    make("small", {}, account ? `Gives ${size(account.given_bytes)} of disk${takes}` : ""),
     make("small", {}, ms === null ? "No backup is known" : `Last backup ${ago(ms)}`));
-  const machines = nodes.map((machine) => machineLine(machine, governs && (own || nodes.length > 1)));
-  const remove = buttons([[governs && !own, "Remove…", { do: "remove", machines: idsOf(nodes), vaults }, `Remove ${name}`]]);
+  // The own machine that invites is the one that decides.
+  const machines = nodes.map((machine) => machineLine(machine, governs && !(own && machine.invites && machine.state !== "away")));
+  const remove = buttons([[governs && !own, "Remove member…", { do: "remove", machines: idsOf(nodes), vaults }, `Remove member ${name}`]]);
   return make("li", {}, person, make("ul", { className: "lines" }, ...machines), make("p", {}, ...remove));
 }
 
@@ -58,12 +65,16 @@ export function showClub(status, role) {
   const { governs, hasNode } = role;
   const newcomers = club.flatMap(({ nodes }) => nodes).filter(({ vetted, state }) => !vetted && state !== "lost");
   const members = club.map((member) => memberLine(member, status, role));
-  fill("club", ...(members.length > 0 ? members : [make("li", {}, "No machine answers now.")]));
+  // A stolen machine belongs to no member any more.
+  const stolen = status.problems.filter(({ kind }) => kind === "stolen").map(({ summary: [what], remedy, subject }) =>
+    make("li", {}, make("div", {}, what), ...remedyButtons(remedy, role, subject, "club-said")));
+  fill("club", ...stolen, ...(members.length > 0 ? members : [make("li", {}, "No machine answers now.")]));
   // The same label can stand for other machines by now.
   if (part("club-actions").dataset.newcomers !== idsOf(newcomers).join()) fill("club-actions");
   part("club-actions").dataset.newcomers = idsOf(newcomers).join();
   fill("club-actions", ...buttons([
     [governs, "Invite a friend", { do: "invite" }],
+    [governs, "Cancel an invitation", { do: "cancel-invite" }],
     [governs && newcomers.length > 0, "Confirm the newcomers", { do: "confirm", machines: idsOf(newcomers) }],
     [governs && club.length > 2, "Choose safety or room", { do: "scheme" }],
     [governs && club.length > 1, "Hand the club over", { do: "hand-over" }],

@@ -1,7 +1,7 @@
 // The copies on disks of the member's own.
 /** @import { Copy } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, capital, fill, make, part, plainly, size, typed } from "./dom.js";
+import { agrees, attempt, capital, fill, folded, make, part, size, typed } from "./dom.js";
 
 const folder = typed("copy-folder", HTMLInputElement);
 const disk = typed("copy-disk", HTMLSelectElement);
@@ -11,14 +11,14 @@ let shown = "";
 export function showCopies(copies) {
   if (JSON.stringify(copies) === shown) return;
   shown = JSON.stringify(copies);
-  fill("copies", ...copies.map(({ folder: path, text }) => {
+  fill("copies", ...copies.map(({ folder: path, plain, failure }) => {
     const onclick = () => attempt("copies-said", async () => {
       if (!(await agrees(`Stop updating the copy in ${path}? Its files stay.`, "Stop"))) return "";
       showCopies(await call("copy", { folder: path, keep: false }));
       return "It is left alone from now on.";
     });
     const button = make("button", { onclick, ariaLabel: `Stop updating ${path}` }, "Stop");
-    return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, ...plainly(capital(text)))), button);
+    return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, capital(plain)), failure ? folded(failure) : ""), button);
   }));
 }
 

@@ -1,5 +1,15 @@
 // Builds elements from text, never from HTML, and words sizes and times.
-import { plainPart } from "./plain.js";
+/** @import { Message } from "./types" */
+
+/** An error with words for the member. */
+export class Failure extends Error {
+  /** @param {Message | string} told A string is a plain sentence. */
+  constructor(told) {
+    const message = typeof told === "string" ? { plain: told, text: told, has_details: false, remedy: null } : told;
+    super(message.text);
+    this.told = message;
+  }
+}
 
 /**
  * @template {HTMLElement} Type
@@ -51,40 +61,49 @@ export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const folded = (...children) => make("details", {}, make("summary", {}, "Details"), make("p", {}, ...children));
 
 /**
- * A text without commands, ids and the system's errors. If it had any, all of it follows, folded away.
- * @param {string} text
+ * A message's plain sentences, with all the rest folded away.
+ * @param {Message} message
  */
-export const plainly = (text) => (plainPart(text) === text ? [text] : [plainPart(text), folded(text)]);
+export const told = ({ plain, text, has_details: hasDetails }) => (hasDetails ? [plain, folded(text)] : [plain]);
 
 /**
- * Does some work, and shows its sentence or its error in the element `id`.
+ * What has not worked.
+ * @param {unknown} error
+ */
+export const why = (error) => (error instanceof Failure ? told(error.told) : [folded(String(error))]);
+
+/**
+ * Does some work, and shows what it says, or its error, in the element `id`.
  * @param {string} id
- * @param {() => Promise<string | void>} work
+ * @param {() => Promise<string | (Node | string)[] | void>} work
  */
 export async function attempt(id, work, meanwhile = "") {
-  const say = (/** @type {string} */ text, isError = false) => {
+  const say = (/** @type {(Node | string)[]} */ parts, isError = false) => {
     part(id).classList.toggle("error", isError);
-    fill(id, ...plainly(text));
+    fill(id, ...parts);
   };
-  say(meanwhile);
+  say([meanwhile]);
   try {
-    say((await work()) ?? "");
+    say([(await work()) ?? ""].flat());
   } catch (error) {
-    if (error instanceof Error && error.name !== "AbortError") say(`That has not worked: ${error.message}.`, true);
+    if (!(error instanceof Error && error.name === "AbortError")) say(["That has not worked. ", ...why(error)], true);
   }
 }
 
 /**
- * Opens a dialog, and says whether it was closed with yes.
+ * Opens a dialog, and returns the value of the button that has closed it.
  * @param {string} id
- * @returns {Promise<boolean>}
+ * @returns {Promise<string>}
  */
-export function decide(id) {
+export function choose(id) {
   const dialog = typed(id, HTMLDialogElement);
   dialog.returnValue = "";
   dialog.showModal();
-  return new Promise((resolve) => (dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "yes")));
+  return new Promise((resolve) => (dialog.onclose = () => dialog.open || resolve(dialog.returnValue)));
 }
+
+/** @param {string} id */
+export const decide = async (id) => (await choose(id)) === "yes";
 
 /**
  * @param {string} question
@@ -130,12 +149,22 @@ export function span(seconds) {
   return seconds < 172_800 ? count(Math.round(seconds / 3600), "hour") : count(Math.round(seconds / 86_400), "day");
 }
 
-const DATES = new Intl.DateTimeFormat(undefined, {
-  weekday: "short", day: "numeric", month: "short", year: "numeric", hour: "2-digit", minute: "2-digit",
-});
+/** @param {number} ms A time that is past. */
+export function ago(ms) {
+  const seconds = (Date.now() - ms) / 1000;
+  return seconds < 90 ? "just now" : `${span(seconds)} ago`;
+}
 
-/** @param {number} ms */
-export const date = (ms) => DATES.format(Math.min(ms, 8e15));
+/**
+ * A local time, written as in the agent's own sentences.
+ * @param {number} ms
+ */
+export function date(ms) {
+  const time = new Date(Math.min(ms, 8e15));
+  const [month, day, hour, minute] = [time.getMonth() + 1, time.getDate(), time.getHours(), time.getMinutes()]
+    .map((number) => String(number).padStart(2, "0"));
+  return `${time.getFullYear()}-${month}-${day} ${hour}:${minute}`;
+}
 
 /**
  * Moves a bar, and returns the same in words.

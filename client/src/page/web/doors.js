@@ -1,6 +1,15 @@
 // The way into the club: its open addresses, a test of this machine, and a deputy.
 import { call } from "./agent.js";
-import { attempt, capital, fill, make, part, typed } from "./dom.js";
+import { attempt, capital, fill, folded, make, part, typed } from "./dom.js";
+
+/** How friends reach this machine, by the name of that way. */
+const WAYS = new Map([
+  ["direct", "Your friends can reach this machine."],
+  ["mapped", "Your friends can reach this machine."],
+  ["punched", "Your friends reach this machine with the help of another one."],
+  ["relayed", "Your friends reach this machine only by a slow detour."],
+  ["nobody", "Nobody can reach this machine."],
+]);
 
 /** Returns whether this computer has a node. */
 export async function showDoors() {
@@ -9,7 +18,7 @@ export async function showDoors() {
   const open = machines.filter(({ address }) => address !== null);
   fill("doors", ...open.map(({ name, address }) => make("li", {}, make("bdi", {}, name), make("code", {}, address ?? ""))));
   fill("doors-said", open.length > 1 ? "A member who has lost a computer needs one of these addresses. Add them to your recovery sheet."
-    : open.length === 1 ? "Only one machine can be reached from outside. If its house is lost, so is the way in: open a second one."
+    : open.length === 1 ? "Only one machine can be reached from outside. Without it, a new computer cannot find the club. So a second member should choose “Set the address”."
     : "No machine is known to be reachable from outside yet.");
   const candidates = open.filter(({ invites }) => !invites);
   fill("deputy", ...candidates.map(({ id, name }) => make("option", { value: id }, name)));
@@ -19,12 +28,18 @@ export async function showDoors() {
 /** @param {string} [deputy] */
 const examine = (deputy) => attempt("reach-said", async () => {
   const key = typed("club-key", HTMLInputElement);
-  const { result: { why, steps, deputy: suggested } } = await call("reach", { deputy, key: key.value });
+  const { way, why, steps, forward, deputy: suggested } = await call("reach", { deputy, key: key.value });
   key.value = "";
   await showDoors();
   part("deputy-form").hidden = !suggested;
   if (suggested) typed("deputy", HTMLSelectElement).value = suggested;
-  return [deputy ? "Your deputy can invite from now on." : `${capital(why)}.`, ...steps].join("\n\n");
+  const isAlone = part("doors").children.length < 2;
+  const sentences = [
+    deputy ? "Your deputy can invite from now on." : WAYS.get(way) ?? "That is not known yet. It takes another machine that is on.",
+    (way === "relayed" || way === "nobody" || (way === "punched" && isAlone)) && `To open it, ${forward}. Then test it again.`,
+    suggested && "Only this machine can invite. Choose a deputy below.",
+  ];
+  return [sentences.filter(Boolean).join(" "), folded([`${capital(why)}.`, ...steps].join("\n"))];
 }, "Other members try to reach this machine…");
 
 part("reach").onclick = () => examine();

@@ -3,6 +3,16 @@
 import { call } from "./agent.js";
 import { attempt, make } from "./dom.js";
 
+/** @type {Errand | null} */
+let last = null;
+
+/** Whether this tab has started the errand that runs. */
+export const hasOwnErrand = () => last !== null;
+export const forgetErrand = () => void (last = null);
+
+/** Starts the last errand of this tab again, from its first form. */
+export const restartErrand = async () => void (last && (await call("errand", { errand: last })));
+
 /**
  * A button that starts an errand. An error goes to the element `said`.
  * @param {string} label
@@ -13,6 +23,7 @@ import { attempt, make } from "./dom.js";
 export function errandButton(label, errand, said, longLabel) {
   const onclick = () => attempt(said, async () => {
     await call("errand", { errand });
+    last = errand;
     dispatchEvent(new Event("errand"));
   });
   return make("button", { type: "button", ariaLabel: longLabel ?? null, onclick }, label);

@@ -2,7 +2,7 @@
 /** @import { Entry, Source } from "./types" */
 import { ask, call, search } from "./agent.js";
 import { actions } from "./back.js";
-import { attempt, count, date, fill, make, part, plainButton, queue, size, typed } from "./dom.js";
+import { Failure, attempt, count, date, fill, make, part, plainButton, queue, size, told, typed } from "./dom.js";
 
 const TEXT_BYTES = 200_000;
 
@@ -50,8 +50,10 @@ export function showFind(key, isNew) {
 async function readSources() {
   sources = await call("sources", {});
   const row = (/** @type {Source} */ { host, paths }) => (host === null ? "Files kept only in Potluck" : `${host}: ${paths}`);
-  const option = (/** @type {Source} */ { id, time_ms: ms, complete }) =>
-    new Option(id === "present" ? "Now" : date(ms) + (complete ? "" : " (not finished)"), id);
+  // An erasure that is undone leaves two versions of a backup, with and without the erased files.
+  const hasTwin = (/** @type {Source} */ one) => sources.some((it) => it !== one && it.time_ms === one.time_ms && row(it) === row(one));
+  const remark = (/** @type {Source} */ one) => (!one.complete ? " (not finished)" : hasTwin(one) ? ` (the version with ${size(one.bytes ?? 0)})` : "");
+  const option = (/** @type {Source} */ one) => new Option(one.id === "present" ? "Now" : date(one.time_ms) + remark(one), one.id);
   const groups = [...new Set(sources.map(row))];
   day.replaceChildren(...groups.map((label) => make("optgroup", { label }, ...sources.filter((it) => row(it) === label).map(option))));
   day.value = (sources.find((it) => it.own && it.complete) ?? sources.find((it) => it.host) ?? sources.at(-1))?.id ?? "";
@@ -72,9 +74,12 @@ function load(anew = false) {
     if (!query.part && !query.deleted) return list(signal);
     const { more, why } = await search(query, signal, (hit) => part("grid").append(card(hit, signal)));
     const found = `${part("grid").children.length || "Nothing"} found${more ? " so far. Type more of the name" : ""}.`;
-    return why ? `${found} A part was not searched: ${why}.` : found;
+    return why ? [`${found} A part was not searched. `, ...told(why)] : found;
   }, "Looking…");
 }
+
+// A file that is back is not deleted any more.
+addEventListener("put-back", () => deleted.checked && !document.querySelector("dialog[open]") && load());
 
 /**
  * @param {AbortSignal} signal
@@ -194,7 +199,7 @@ async function preview(entry, signal) {
   }
   if (type === "pdf") return make("iframe", { src, title: entry.name });
   const response = await fetch(src, { signal, headers: { range: `bytes=0-${TEXT_BYTES - 1}` } });
-  if (!response.ok) throw new Error(await response.text());
+  if (!response.ok) throw new Failure(await response.text());
   return make("pre", { tabIndex: 0 }, await response.text(), entry.size > TEXT_BYTES ? "\n… Download it for the rest." : "");
 }
 

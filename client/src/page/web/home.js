@@ -1,18 +1,20 @@
 // The first screen. It never goes on showing a "Yes" that it cannot confirm.
-/** @import { Activity, Problem, Status } from "./types" */
+/** @import { Activity, FileRoom, Role, Status } from "./types" */
 import { call } from "./agent.js";
 import { showClub } from "./club.js";
 import { offerDisks, showCopies } from "./copies.js";
-import { attempt, capital, count, date, fill, folded, make, part, plainly, showProgress, size, span, typed } from "./dom.js";
+import { ago, attempt, capital, count, date, fill, folded, make, part, showProgress, size, span, told, typed, why } from "./dom.js";
 import { showDoors } from "./doors.js";
 import { showGaps } from "./gaps.js";
 import { showNights } from "./nights.js";
-import { plainPart } from "./plain.js";
-import { showProblems } from "./problems.js";
+import { details, remedyButtons, showProblems } from "./problems.js";
+import { showRemaining } from "./remaining.js";
 
-/** How long a verdict is shown before it is asked again, and one that is not known. */
+/** How long a verdict is shown before it is asked again. News come in a row, so the time doubles after each change. */
+const FIRST_PAUSE_MS = 5000;
 const VERDICT_MS = 60_000;
-const UNKNOWN_MS = 5000;
+
+const LEADS = { yes: "Yes.", careful: "Careful.", no: "No.", unknown: "Not known." };
 
 const HOLDS = {
   paused: "for the end of the pause", metered: "for a connection that is not metered",
@@ -20,6 +22,8 @@ const HOLDS = {
 };
 
 let dueMs = 0;
+let pauseMs = FIRST_PAUSE_MS;
+let lastGist = "";
 let isAsking = false;
 let isPaused = false;
 let lastRun = "";
@@ -28,6 +32,10 @@ let changes = 0;
 let lastGood = "";
 /** @type {Status | null} */
 let status = null;
+/** @type {Activity | null} */
+let lastActivity = null;
+/** @type {Role} */
+let role = { hasNode: false, governs: false };
 
 /**
  * @param {string} id
@@ -36,46 +44,101 @@ let status = null;
 const tile = (id, figure, note = "") => fill(id, make("p", { className: "figure" }, figure), make("small", {}, note));
 
 /**
- * @param {Status["safety"]} verdict
- * @param {Problem} [problem] The one that the verdict names. It has shown its own advice.
+ * @param {string} tone
+ * @param {string} lead
+ * @param {(Node | string)[]} reason
+ * @param {(Node | string)[]} advice
  */
-function showVerdict({ answer, text, advice }, problem) {
-  const homely = (/** @type {string} */ words) => words.replace(/\bthe zone(s?) /g, "the home$1 ").replace(/ of one vault/g, "");
-  const [, first = "", rest = ""] = text.match(/^([^.:]*)[.:]? ?(.*)$/s) ?? [];
-  const isPlain = plainPart(rest) === rest;
-  part("verdict").className = answer;
-  fill("answer", make("strong", {}, plainPart(`${first}.`) || `${capital(answer)}.`), " ", !isPlain && problem ? problem.summary[0] : capital(homely(plainPart(rest))));
-  if (!problem) fill("advice", ...(isPlain ? plainly(homely(advice ?? "")) : [plainPart(advice ?? ""), folded(text, " ", advice ?? "")]));
+function headline(tone, lead, reason, advice = []) {
+  part("verdict").className = tone;
+  fill("answer", make("strong", {}, lead), " ", ...reason);
+  fill("advice", ...advice);
 }
 
-/** @param {unknown} why */
-const doubt = (why) => showVerdict({ answer: "unknown", text: `Not known: ${why instanceof Error ? why.message : why}.`, advice: null });
+/** @param {(Node | string)[]} reason */
+function doubt(...reason) {
+  status = null;
+  headline("unknown", LEADS.unknown, reason);
+}
 
-/** @param {string[]} undelivered */
-async function askVerdict(undelivered) {
-  if (status && Date.now() > dueMs + VERDICT_MS) doubt("asking the machines again");
+/**
+ * How far a first backup or a recovery is, while it runs.
+ * @param {Status["page"]["under_way"]} work
+ * @param {Activity | null} activity
+ */
+function longWork(work, activity) {
+  if (!work || !activity?.working) return null;
+  const { progress, recovery } = activity;
+  const left = progress?.seconds_left ? `, and about ${span(progress.seconds_left)} are left` : "";
+  if (work === "recovery") {
+    const done = recovery ? `${size(progress?.bytes ?? recovery.bytes)} of ${size(recovery.total_bytes)} are here${left}. ` : "";
+    return ["Your files are coming back.", `${done}Backups begin after that.`];
+  }
+  const done = progress?.total ? `${size(progress.bytes)} of ${size(progress.total)} are done` : progress && `${size(progress.bytes)} are done`;
+  const sent = progress?.sent_bytes ? ` It has sent ${size(progress.sent_bytes)}, with spare copies.` : "";
+  return ["This computer’s first backup is under way.", `${done ? `${done}${left}.${sent} ` : ""}If you switch the computer off, it goes on later.`];
+}
+
+/** Shows the headline, and the problems that it does not name. */
+function showVerdict() {
+  if (!status) return;
+  const { problems, page: { headline: { answer, reason, advice, remedy, problem: at }, under_way: work } } = status;
+  const [lead, progress] = longWork(work, lastActivity) ?? [];
+  const named = lead || at === null ? undefined : problems[at];
+  if (lead) headline("unknown", lead, [], [progress ?? ""]);
+  else headline(answer, LEADS[answer], [reason], [advice, " ", ...remedyButtons(remedy, role, named?.subject), named ? details([named]) : ""]);
+  const rest = problems.filter((problem) => problem !== named && !(lead && problem.kind === "unsaved"));
+  showProblems(rest, lastActivity?.undelivered ?? [], role);
+}
+
+/** @param {FileRoom | null} room */
+function showRoom(room) {
+  part("room-bar").hidden = !room;
+  if (!room) {
+    fill("room-parts");
+    return tile("room", "Not known");
+  }
+  const { used, sure, borrowed } = room;
+  const parts = [
+    { bytes: used ?? 0, label: "used (Storage shows by what)" }, { bytes: sure, label: "left for sure" }, { bytes: borrowed, label: "more to borrow, while others do not need it" },
+  ].map((one, at) => ({ ...one, className: `colour-${[0, 3, 1][at]}` })).filter(({ bytes }) => bytes > 0);
+  fill("room", make("p", { className: "figure" }, sure > 0 || borrowed === 0 ? `${size(sure)} left` : "Only borrowed room"));
+  part("room-bar").replaceChildren(...parts.map(({ bytes, className }) => {
+    const piece = make("span", { className });
+    piece.style.flexGrow = String(bytes);
+    return piece;
+  }));
+  fill("room-parts", ...parts.map(({ bytes, label, className }) =>
+    make("small", {}, make("span", { className: `swatch ${className}` }), `${size(bytes)} ${label}`)));
+}
+
+async function askVerdict() {
+  if (status && Date.now() > dueMs + VERDICT_MS) doubt("Asking the machines again.");
   isAsking = true;
   const asked = changes;
   const hasNode = await showDoors();
-  status = await call("verdict", {}).catch((error) => (doubt(error), null));
+  status = await call("verdict", {}).catch((error) => (doubt(...why(error)), null));
   isAsking = false;
-  dueMs = Date.now() + (asked !== changes ? 0 : status && status.safety.answer !== "unknown" ? VERDICT_MS : UNKNOWN_MS);
+  const gist = JSON.stringify([changes, status?.page.headline, status?.club.map(({ nodes }) => nodes.map(({ state }) => state))]);
+  const hasSettled = gist === lastGist && status !== null && status.safety.answer !== "unknown";
+  pauseMs = hasSettled ? Math.min(2 * pauseMs, VERDICT_MS) : FIRST_PAUSE_MS;
+  lastGist = gist;
+  dueMs = Date.now() + (asked === changes ? pauseMs : 0);
   if (!status) return;
-  const { answer, last_backup: last, room, share } = status;
-  const role = { hasNode, governs: hasNode && status.club.some(({ own, nodes }) => own && nodes.some(({ invites }) => invites)) };
-  showVerdict(answer, showProblems(status, undelivered, role));
+  const { last_backup: last } = status;
+  role = { hasNode, governs: hasNode && status.club.some(({ own, nodes }) => own && nodes.some(({ invites }) => invites)) };
+  showVerdict();
   showGaps(status);
   showClub(status, role);
+  showRemaining(role, status.page.evicted);
   offerDisks();
   if (last) {
-    const age = (Date.now() - last.time_ms) / 1000;
     const about = `${date(last.time_ms)}, ${size(last.bytes)} of ${last.host}${last.complete ? "" : ", not finished"}`;
-    tile("last", age < 90 ? "Just now" : `${span(age)} ago`, about);
+    tile("last", capital(ago(last.time_ms)), about);
   } else {
     tile("last", status.other_backups ? "None yet" : "Not known", lastGood);
   }
-  const left = room.cluster_bytes === null ? "Not known" : `${size(Math.min(room.cluster_bytes, room.quota_bytes ?? Infinity))} left`;
-  tile("room", left, share ? `You give ${size(share.given_bytes)}, and take ${size(share.taken_bytes)} with spare copies.` : "");
+  showRoom(status.page.room);
 }
 
 /** The long steps that follow a backup, by the word of their progress. */
@@ -85,7 +148,7 @@ const STEPS = new Map([["checking", "Checking a sample: "], ["mending", "Mending
 function showActivity({ working, progress, waits_for: hold, next_ms: next, paused_until_ms: pause, runs }) {
   isPaused = pause !== null;
   const good = runs.find(({ outcome }) => outcome === "done");
-  lastGood = good ? `This machine made one on ${date(good.begun_ms)}.` : "";
+  lastGood = good ? `This computer made one on ${date(good.begun_ms)}.` : "";
   if (pause) tile("next", "Paused", `until ${date(pause)}`);
   else if (hold && !working) tile("next", "Waiting", HOLDS[hold]);
   else if (working || next <= Date.now()) tile("next", "Now");
@@ -98,7 +161,7 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
   const step = STEPS.get(progress?.progress ?? "") ?? "";
   fill("working", progress ? step + done : working ? "Backing up…" : "");
   const lines = runs.map(({ begun_ms: ms, text: [first = "", ...rest] }) =>
-    make("li", {}, make("time", {}, date(ms)), make("div", {}, ...plainly(first), ...rest.map((text) => make("small", {}, ...plainly(capital(text)))))));
+    make("li", {}, make("time", {}, date(ms)), make("div", {}, first, rest.length > 0 ? folded(rest.map(capital).join("\n")) : "")));
   if (lines.length > 0) fill("runs", ...lines);
 }
 
@@ -118,12 +181,11 @@ function showRecovery(activity) {
   if (aside > 0) lines.push(`Put aside, so that nothing here is overwritten: ${count(aside, "file")}, in ${recovery.aside}.`);
   if (recovery.awaits_last_backup) lines.push(`Switch ${host} on once more. It is retired after its next backup without a gap.`);
   else if (recovery.provisional) lines.push("Machines that are off may know a newer backup. Its files follow once they are on.");
-  lines.push(...recovery.notes);
   if (lost > 0) lines.push(`${count(lost, "file")} could not come back yet. “Find files” shows whether an earlier backup has one.`);
-  lines.push(...reasons);
   const title = !ended ? "Your files are coming back" : lost > 0 || recovery.partial ? "Not all your files are back"
     : recovery.provisional ? "Newer files may follow" : "Your files are back";
-  fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, ...plainly(line))));
+  fill("recovery", make("h2", {}, title), ...lines.map((line) => make("p", {}, line)),
+    ...recovery.messages.map((note) => make("div", {}, ...told(note))), reasons.length > 0 ? folded(reasons.join("\n")) : "");
 }
 
 function noteChange() {
@@ -134,6 +196,7 @@ function noteChange() {
 export async function refresh() {
   try {
     const activity = await call("activity", {});
+    lastActivity = activity;
     part("back-up").hidden = !activity;
     if (activity) showActivity(activity);
     else tile("next", "Not planned here", "Choose folders under Settings.");
@@ -142,13 +205,14 @@ export async function refresh() {
     if (activity) showNights(activity);
     part("copies-part").hidden = !activity;
     showCopies(activity?.copies ?? []);
-    const run = JSON.stringify([activity?.runs[0], activity?.undelivered]);
+    const run = JSON.stringify([activity?.runs[0], activity?.undelivered, activity?.working]);
     if (run !== lastRun) noteChange();
     lastRun = run;
     const isShown = !part("home-view").hidden || !part("club-view").hidden;
-    if (!isAsking && Date.now() >= dueMs && isShown) askVerdict(activity?.undelivered ?? []);
+    if (!isAsking && Date.now() >= dueMs && isShown) askVerdict();
+    if (status?.page.under_way) showVerdict();
   } catch (error) {
-    doubt(error);
+    doubt(...why(error));
     dueMs = 0;
   }
 }

@@ -36,7 +36,7 @@ addEventListener("hashchange", route);
 addEventListener("errand", route);
 // Nothing of the files stays in a locked page. It is not loaded again, as another program may have the port by now.
 addEventListener("locked", () => {
-  for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text", "map", "storage-list", "storage-trail"]) part(id).replaceChildren();
+  for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text", "map", "storage-list", "storage-trail", "remaining"]) part(id).replaceChildren();
   part("putting").hidden = true;
   clearSetup();
   route();

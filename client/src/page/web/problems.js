@@ -1,9 +1,8 @@
 // The engine's problems, each with a button for its remedy. Nothing is judged here.
-/** @import { Errand, Problem, Remedy, Role, Status } from "./types" */
+/** @import { Errand, Problem, Remedy, Role } from "./types" */
 import { call } from "./agent.js";
 import { attempt, capital, fill, folded, make, part } from "./dom.js";
 import { askAgain, errandButton } from "./errand.js";
-import { plainPart } from "./plain.js";
 
 const backUp = () => part("back-up").click();
 const show = (/** @type {string} */ view) => () => location.assign(`#${view}`);
@@ -16,6 +15,7 @@ const ACTIONS = new Map([
   ["gaps", () => part("gaps-part").scrollIntoView()],
   ["set-up", show("settings")],
   ["loss", show("find/deleted")],
+  ["find-deleted", show("find/deleted")],
 ]);
 
 /**
@@ -25,47 +25,52 @@ const ACTIONS = new Map([
  * @param {Role} role
  * @returns {Errand | false}
  */
-function errandOf({ action, command }, subject, { governs, hasNode }) {
-  const id = command.slice(-1);
+function errandOf({ action, target }, subject, { governs, hasNode }) {
+  const ids = target ? [target] : [];
   switch (action) {
     case "give-space": return { do: hasNode ? "space" : "join-again" };
-    case "join-again": case "leave": case "start": return { do: action };
-    case "take-over": return hasNode && { do: action };
+    case "join-again": case "leave": case "start": case "new-words": return { do: action };
+    case "take-over": case "address": case "dht": return hasNode && { do: action };
     case "invite": return governs && { do: action };
-    case "retire-machine": return hasNode && { do: "remove", machines: id, vaults: [] };
-    case "evict-machine": return governs && { do: "remove", machines: id, vaults: [] };
-    case "end-vault": return governs && { do: "remove", machines: [], vaults: id };
+    // The paper with the club's key works on any machine.
+    case "retire-machine": case "evict-machine": return hasNode && { do: "remove", machines: ids, vaults: [], for_good: action === "evict-machine" };
+    case "end-vault": return governs && { do: "remove", machines: [], vaults: ids };
     case "choose-scheme": case "schemes": return governs && { do: "scheme" };
     default: return { do: "remedy", action, subject };
   }
 }
 
 /**
- * @param {Problem} problem
+ * @param {Remedy | null} remedy
  * @param {Role} role
  */
-function remedyButtons({ remedy, subject }, role) {
+export function remedyButtons(remedy, role, subject = "", said = "home-said") {
   if (!remedy) return [];
   const action = ACTIONS.get(remedy.action);
   if (action) return [make("button", { onclick: action }, remedy.label)];
   const errand = errandOf(remedy, subject, role);
-  return errand ? [errandButton(remedy.label, errand, "home-said")] : [];
+  return errand ? [errandButton(remedy.label, errand, said)] : [];
 }
 
-/** @param {Problem} problem */
-const details = ({ text, advice, remedy }) => folded(`${capital(text)}. ${advice} `, make("code", {}, remedy?.line ?? ""));
+/** @param {Problem[]} problems */
+export const details = (problems) => folded(...problems.flatMap(({ text, advice, remedy }) =>
+  [`${capital(text)}. ${advice} `, make("code", {}, remedy?.line ?? ""), "\n"]));
 
 /**
- * @param {Problem} problem
+ * One row for problems that call for the same thing. Each keeps its own sentence and its own button.
+ * @param {Problem[]} alike
  * @param {Role} role
  */
-function line(problem, role) {
-  const { summary: [what, then], subject, dismissal: token } = problem;
-  const about = plainPart(subject) && problem.text.includes(subject) ? [make("bdi", {}, `${subject}: `)] : [];
-  const item = make("li", {}, make("div", {}, make("b", {}, ...about, what), ` ${then}`, details(problem)), ...remedyButtons(problem, role));
-  if (!token) return item;
+function row(alike, role) {
+  const [what = "", then = ""] = alike[0]?.summary ?? [];
+  const isSame = (/** @type {Problem} */ one, /** @type {Problem} */ other) => one.summary[0] === other.summary[0] && one.remedy?.line === other.remedy?.line;
+  const distinct = alike.filter((problem, at) => alike.findIndex((other) => isSame(problem, other)) === at);
+  const lines = distinct.map(({ summary, remedy, subject }) => make("p", {}, make("b", {}, summary[0]), ...remedyButtons(remedy, role, subject)));
+  const item = make("li", {}, make("div", {}, ...lines, then, details(alike)));
+  const tokens = alike.flatMap(({ dismissal }) => dismissal ?? []);
+  if (tokens.length === 0) return item;
   const onclick = () => attempt("home-said", async () => {
-    await call("dismiss", { token });
+    for (const token of tokens) await call("dismiss", { token });
     item.remove();
     askAgain();
   });
@@ -75,25 +80,19 @@ function line(problem, role) {
 
 /**
  * @param {[string, string]} summary
- * @param {string} text
- * @returns {Problem}
+ * @param {string[]} texts
  */
-const remark = (summary, text) => ({ kind: "", summary, text: text.replace(/\.$/, ""), advice: "", subject: "", remedy: null, dismissal: null });
+const remark = ([what, then], texts) => make("li", {}, make("div", {}, make("p", {}, make("b", {}, what)), then, folded(texts.join("\n"))));
 
 /**
- * @param {Status} status
+ * @param {Problem[]} problems Those that the headline does not name.
  * @param {string[]} undelivered
  * @param {Role} role
  */
-export function showProblems({ answer, safety, problems }, undelivered, role) {
-  const inAnswer = problems.find(({ text }) => answer.text.includes(text));
-  if (inAnswer) fill("advice", inAnswer.summary[1], " ", ...remedyButtons(inAnswer, role), details(inAnswer));
-  const rest = [
-    ...problems.filter((problem) => problem !== inAnswer),
-    ...(safety.text.endsWith("not affected.") ? [remark(["Another member’s data needs care.", "Yours is not affected."], safety.text)] : []),
-    ...undelivered.map((why) => remark(["A notice has not reached you.", "Under Settings, choose how you are told."], `By ${why}`)),
-  ];
-  part("problems-part").hidden = rest.length === 0;
-  fill("problems", ...rest.map((problem) => line(problem, role)));
-  return inAnswer;
+export function showProblems(problems, undelivered, role) {
+  const key = (/** @type {Problem} */ { kind, summary }) => `${kind} ${summary[1]}`;
+  const rows = [...new Set(problems.map(key))].map((wanted) => row(problems.filter((it) => key(it) === wanted), role));
+  if (undelivered.length > 0) rows.push(remark(["A notice has not reached you.", "Under Settings, choose how you are told."], undelivered));
+  part("problems-part").hidden = rows.length === 0;
+  fill("problems", ...rows);
 }

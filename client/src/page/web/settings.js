@@ -1,7 +1,7 @@
 // The form of the settings, and the devices.
 /** @import { Devices, Saved, Settings } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, date, fill, make, part, typed } from "./dom.js";
+import { agrees, attempt, date, fill, make, part, told, typed } from "./dom.js";
 import { errandButton } from "./errand.js";
 import { showTree } from "./folders.js";
 import { showMailServer } from "./mail.js";
@@ -34,7 +34,7 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
   every.value = String(settings.every);
   if (!every.value) every.add(new Option(`every ${settings.every}`, String(settings.every), true, true));
   [part("thinning").hidden, part("no-thinning").hidden, part("selection").hidden] = [!mayThin, mayThin, !selection];
-  fill("by-hand", why ?? "");
+  fill("by-hand", ...(why ? ["The folders cannot be chosen here. ", ...told(why)] : []));
   part("form").onsubmit = ({ submitter }) => attempt("settings-said", async () => {
     for (const { input, key, table } of fields(settings)) {
       table[key] = input.type === "checkbox" ? input.checked : input.type === "number" ? input.valueAsNumber : input.value.trim();
@@ -45,7 +45,8 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
     const changed = selection && { ...selection, patterns: lines, kinds: ticked, upload: upload.value, download: download.value };
     await show(await call("save", { settings, selection: changed }));
     isChanged = false;
-    return ["Saved.", ...(submitter?.id === "test" ? await call("test-notices", {}) : [])].join("\n");
+    const tests = submitter?.id === "test" ? await call("test-notices", {}) : [];
+    return ["Saved.", ...tests.flatMap((test) => ["\n", ...told(test)])];
   }, "Saving…");
   if (!selection) return;
   [patterns.value, upload.value, download.value] = [selection.patterns.join("\n"), selection.upload, selection.download];
@@ -59,16 +60,16 @@ function showDevices({ devices, may_change: mayChange, needs_words: needsWords }
   const lines = devices.map(({ name: id, revoked, own, writes, deletes, since_ms: ms }) => {
     const name = id.replace(/^machine:(.+)-[0-9a-f]{8}$/, "$1");
     const may = deletes ? "do everything" : writes ? "read and back up" : "read";
-    const about = revoked ? "Revoked." : `${own ? "This machine. " : ""}It may ${may}, since ${date(ms)}.`;
+    const about = revoked ? "Shut out of your backups." : `${own ? "This computer. " : ""}It may ${may}, since ${date(ms)}.`;
     const onclick = () => attempt("devices-said", async () => {
-      if (!(await agrees(`Revoke ${name}? It can then neither read nor back up. Its backups stay.`, "Revoke"))) return "";
+      if (!(await agrees(`Shut ${name} out? It can then neither read nor back up. Its backups stay.`, "Shut it out"))) return "";
       showDevices(await call("revoke", { name: id, words: words.value }));
-      return `${name} is revoked.`;
+      return `${name} is shut out.`;
     });
-    const button = make("button", { onclick, ariaLabel: `Revoke ${name}`, hidden: revoked || own || !mayChange }, "Revoke");
+    const button = make("button", { onclick, ariaLabel: `Shut out ${name}`, hidden: revoked || own || !mayChange }, "Shut out");
     return make("li", {}, make("div", {}, make("bdi", {}, name), make("small", {}, about)), button);
   });
-  fill("devices", ...lines, make("li", {}, "Any machine with the words of your recovery sheet."));
+  fill("devices", ...lines, make("li", {}, "Any computer with the words of your recovery sheet."));
 }
 
 let isChanged = false;
@@ -86,6 +87,7 @@ for (const id of ["form", "device-form"]) part(id).addEventListener("submit", (e
 part("device-form").onsubmit = () => attempt("devices-said", async () => {
   const token = await call("add-device", { name: typed("device-name", HTMLInputElement).value, words: words.value });
   showDevices(await call("devices", {}));
-  return `Whoever has this code can read all your backups. On the new device, choose “This is another computer of mine”, and paste it:\n${token}`;
+  return `Whoever has this code can read all your backups. On the new computer, choose “This is another computer of mine”, and paste it:\n${token}`;
 }, "Adding…");
+fill("new-words", errandButton("Move to new words…", { do: "new-words" }, "devices-said"));
 fill("uninstall", errandButton("Remove Potluck from this computer…", { do: "uninstall" }, "devices-said"));

@@ -1,336 +1,166 @@
-// The ways in, and the errands. The agent asks; this only shows each question, and keeps no answer.
-/** @import { Answer, Form, Outlook, Plan, Question, Selection, Stand } from "./types" */
+// The ways in, and the errands. The agent asks, and this shows each question and sends its answer.
+//
+// The agent's process only goes forward. So a step back starts it again, and repeats the answers before that step.
+/** @import { Answer, Question, Screen, Stand } from "./types" */
 import { call } from "./agent.js";
-import { attempt, capital, count, date, fill, folded, make, part, plainly, showProgress, size, span, typed } from "./dom.js";
-import { chooseFolder, showTree } from "./folders.js";
+import { attempt, fill, make, part, showProgress, told, typed } from "./dom.js";
+import { forgetErrand, hasOwnErrand, restartErrand } from "./errand.js";
+import { screenOf } from "./questions.js";
+import { remember, sorted } from "./remaining.js";
 
-/** @typedef {{ title: string, parts: (Node | string)[], read: () => Answer, go?: string }} Screen */
+/** @typedef {{ question: Question, screen: Screen, answer: Answer }} Step */
 
 /** The turn whose question is on the screen. */
 let shown = -1;
-/** @type {Screen | null} */
-let screen = null;
-
-const text = (/** @type {(Node | string)[]} */ ...parts) => make("p", {}, ...parts);
-
-/**
- * A field whose text reaches no spell checker and no list of earlier entries.
- * @template {HTMLInputElement | HTMLTextAreaElement} Input
- * @param {string} label
- * @param {Input} input
- * @returns {[HTMLLabelElement, Input]}
- */
-function field(label, input) {
-  Object.assign(input, { autocomplete: "off", spellcheck: false, autocapitalize: "off", translate: false });
-  // Extensions that check grammar go by these.
-  for (const name of ["autocorrect", "writingsuggestions", "data-gramm"]) input.setAttribute(name, name === "autocorrect" ? "off" : "false");
-  return [make("label", { className: "field" }, label, input), input];
-}
+/** @type {{ question: Question, screen: Screen } | null} */
+let current = null;
+let isErrand = false;
+/** The answers so far. They may hold the words, so they go with the last screen. @type {Step[]} */
+let trail = [];
+/** The steps that are still to be repeated, and the one whose screen comes back after them. @type {Step[]} */
+let toRepeat = [];
+/** @type {Step | undefined} */
+let toRestore;
+/** The turn of the set-up whose last words were handed on. */
+let endedTurn = -1;
 
 /**
- * @param {string} label
- * @returns {[HTMLLabelElement, HTMLInputElement]}
+ * Once the words have found the club, they are asked for without an address.
+ * @param {Question} one
+ * @param {Question} other
  */
-function box(label, checked = false) {
-  const input = make("input", { type: "checkbox", checked });
-  return [make("label", {}, input, label), input];
-}
+const isSame = (one, other) => (one.ask === "words" ? other.ask === "words" : JSON.stringify(one) === JSON.stringify(other));
 
 /**
- * Radio buttons, and a function for the chosen value.
- * @template Value
- * @param {[Value, string, string?][]} options
- * @param {Value} first
- * @returns {[HTMLFieldSetElement, () => Value]}
+ * Whether an answer has changed nothing, so that it can be given again.
+ * @param {Step} step
  */
-function choice(options, first) {
-  let chosen = first;
-  const lines = options.map(([value, label, note = ""]) => make("label", {},
-    make("input", { type: "radio", name: "choice", required: true, checked: value === first, oninput: () => (chosen = value) }),
-    make("span", {}, make("bdi", {}, label), make("small", {}, note))));
-  return [make("fieldset", {}, ...lines), () => chosen];
-}
-
-/**
- * @param {string} title
- * @param {string} question
- * @param {[string, string]} answers
- * @returns {Screen}
- */
-function yesOrNo(title, question, [yes, no], usual = true) {
-  const [list, chosen] = choice([[true, yes], [false, no]], usual);
-  return { title, parts: [text(question), list], read: () => ({ yes: chosen() }) };
-}
-
-/** @returns {Screen} */
-function way() {
-  const [list, chosen] = choice([
-    ["invited", "I have an invitation", "A friend has sent you a text with a long token in it."],
-    ["another", "This is another computer of mine", "You need a code from your first computer, or your 24 words."],
-    ["replaces", "This computer replaces my old one", "The old one still works. Your 24 words bring its files and settings over."],
-    ["lost", "I have lost my computer", "Your 24 words bring your files and your settings back."],
-    ["found", "I start a club", "Friends must be able to reach this machine, so it should be on most of the time."],
-  ], "invited");
-  const [label, token] = field("Paste the invitation", make("textarea", { rows: 3 }));
-  list.onchange = () => {
-    label.hidden = !["invited", "another"].includes(chosen());
-    label.firstChild?.replaceWith(chosen() === "invited" ? "Paste the invitation" : "Paste the code, or leave this empty to type your words next");
-  };
-  return { title: "Set Potluck up on this computer", parts: [list, label], read: () => ({ way: chosen(), text: token.value }) };
-}
-
-/** @returns {Screen} */
-function words(/** @type {boolean} */ needsAddress) {
-  const [label, typedWords] = field("The 24 words, in their order", make("textarea", { rows: 4, required: true }));
-  const [where, address] = field("An address from the sheet, if it has one", make("input", { placeholder: "nas.example.org, or 203.0.113.7:4701" }));
-  return {
-    title: "Your recovery sheet",
-    parts: [text("They prove that these backups are yours. They are not sent anywhere."), label, ...(needsAddress ? [where] : [])],
-    read: () => ({ text: typedWords.value, address: address.value }),
-  };
-}
-
-/** @returns {Screen} */
-function computer(/** @type {Extract<Question, { ask: "computer" }>} */ { computers, asks_which: asksWhich, replaces }) {
-  /** @type {[number | null | undefined, string, string][]} */
-  const options = computers.map(({ name, time_ms: ms, bytes, folders, remark }, number) =>
-    [number, remark ? `${name} (${remark})` : name, `Last backup: ${date(ms)}, ${size(bytes)} in ${folders.join(", ")}`]);
-  const [list, chosen] = choice([...options, [null, replaces ? "None" : "None is lost", "This is another computer of mine."]], !asksWhich ? null : computers.length === 1 ? 0 : undefined);
-  const [theft, isStolen] = box("It was stolen, or infected: shut it out at once");
-  const [when, since] = field("When was it last safe? Leave this empty if you do not know.", make("input", { type: "datetime-local" }));
-  when.hidden = true;
-  isStolen.onchange = () => (when.hidden = !isStolen.checked);
-  return {
-    title: replaces ? "Which computer does this one replace?" : asksWhich ? "Which computer is lost?" : "No computer has a backup here",
-    parts: [...(asksWhich ? [list] : []), ...(replaces ? [] : [theft, when])],
-    read: () => ({ computer: chosen(), yes: isStolen.checked, text: since.value.replace("T", " ") }),
-  };
-}
-
-/** @returns {Screen} */
-function recovery(/** @type {Plan} */ plan) {
-  const { name, time_ms: ms, is_shut_out: isOut, notes, moves, aside, bytes, free, settings, commands, backups } = plan;
-  const any = make("select", {}, ...backups.map((backup) =>
-    make("option", { value: backup.id, selected: backup.time_ms === ms }, `${date(backup.time_ms)}, ${size(backup.bytes)}`)));
-  const planned = any.value;
-  /** @type {[string | undefined, string, string][]} */
-  const offers = backups.flatMap(({ id, time_ms: then, lost_after: lost }) =>
-    lost === null ? [] : [[id, `The backup of ${date(then)}`, `From before the loss of ${count(lost, "file")}.`]]);
-  // Each choice lacks something that the other has, so none is ticked.
-  const [offered, chosen] = choice([...offers, [planned, "The last backup", "Those files went on purpose."]], undefined);
-  offered.onchange = () => (any.value = chosen() ?? planned);
-  any.onchange = () => offered.querySelectorAll("input").forEach((input) => (input.checked = input.required = false));
-  const [consent, agrees] = box("I wrote these lines, and they may run here");
-  const elsewhere = make("button", { type: "button" }, "Put them into another folder…");
-  elsewhere.onclick = async () => {
-    const folder = await chooseFolder();
-    if (folder) send({ text: folder });
-  };
-  const parts = [
-    text(`${size(bytes)} come back from ${name}, as they were on ${date(ms)}. Small and recent files come first.`),
-    make("ul", { className: "lines" }, ...moves.map(([old, now]) => make("li", {}, make("bdi", {}, old), "→", make("bdi", {}, now)))),
-    text(`Nothing here is overwritten. If a file’s place is taken, it goes into ${aside}.`),
-    ...notes.map((note) => make("p", { className: "said error" }, ...plainly(note))),
-    ...(plan.asks_backup ? [offered] : []),
-    ...(backups.length > 1 ? [make("label", { className: "field" }, "The backup that comes back", any)] : []),
-    ...(bytes > free ? [make("p", { className: "said error" }, `Only ${size(free)} are free there. Choose a folder on a larger disk.`)] : []),
-    make("p", { className: "row" }, elsewhere),
-    ...settings.map((sentence) => text(...plainly(sentence))),
-    ...(commands ? [text("Its nightly backup also had these lines. They can run programs, or delete backups."), make("pre", {}, commands), consent] : []),
-    text(isOut || plan.replaces ? "" : `${name} will be shut out of your backups.`),
-  ];
-  // Another backup has another plan, which is shown first.
-  const read = () => (any.value === planned ? { yes: true, commands: agrees.checked } : { backup: any.value });
-  return { title: "Your files come back", parts, go: "Bring my files back", read };
-}
-
-/** @returns {Screen} */
-function folders(/** @type {Extract<Question, { ask: "folders" }>} */ { name, folders: usual }) {
-  const [label, input] = field("Your name, as the other members will see it", make("input", { value: name ?? "", required: true }));
-  /** @type {Selection} */
-  const selection = { folders: usual ?? [], skipped: [], patterns: [], upload: "", download: "" };
-  const tree = make("ul", { className: "tree" });
-  if (usual) attempt("setup-said", () => showTree(selection, tree, "setup-said"));
-  return {
-    title: usual ? "Which folders do you want to keep?" : "Who are you?",
-    parts: [...(name === null ? [] : [label]), tree],
-    read: () => ({ text: input.value, folders: selection.folders, skipped: selection.skipped }),
-  };
-}
-
-/** @returns {Screen} */
-function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow, fast], free, default: usual, may_give_nothing: mayNot, prospects, premise }) {
-  const [label, amount] = field(`How much do you give? Up to ${size(free)} are free.`, make("input", { value: size(usual), required: true }));
-  /** @type {[number, string, string][]} */
-  const options = prospects.map(({ given, files, losses, limit }) => [
-    given,
-    given === 0 ? "Give nothing" : `Give ${size(given)}`,
-    (files === 0 ? "You can keep only what the others lend you." : `You can keep about ${size(files)}, safe from the loss of ${count(losses, "machine")}.`)
-      + (limit ? ` ${capital(limit)} limit that.` : "") + (files > 0 && files < need ? " That is less than your folders have." : ""),
-  ]);
-  const [list, chosen] = choice(options.length === 0 && mayNot ? [[0, "Give nothing", ""], [usual, `Give ${size(usual)}`, ""]] : options, usual);
-  list.onchange = () => (amount.value = chosen() === 0 ? "none" : size(chosen()));
-  const about = `Your folders have ${isAll ? "" : "more than "}${size(need)}. The first backup takes about ${span(slow)} on a line that sends 10 Mbit/s, and ${span(fast)} at 40.`;
-  return {
-    title: "How much space do you give to the others?",
-    parts: [text(need > 0 ? about : ""), list, text(premise), label, make("p", { className: "quiet" }, "To give space, your system may ask for your password.")],
-    read: () => ({ text: amount.value }),
-  };
-}
-
-/** @returns {Screen} */
-function alone() {
-  const [list, chosen] = choice([
-    [false, "Back up now all the same", "That helps if you delete a file by mistake."],
-    [true, "Wait for the first friend", ""],
-  ], false);
-  const disk = make("select", {}, new Option("This computer’s own disk", ""));
-  const label = make("label", { className: "field" }, "Or give space on another disk", disk);
-  attempt("setup-said", async () => disk.append(...(await call("disks", {})).map(({ name, path, free }) => new Option(`${name} (${size(free)} free)`, path))));
-  return {
-    title: "Until a friend joins",
-    parts: [text("Your backups would lie on the same disk as your files. That protects little: if the disk fails, both are gone."), list, label],
-    read: () => ({ yes: chosen(), text: disk.value }),
-  };
-}
-
-/** @returns {Screen} */
-function paper(/** @type {Extract<Question, { ask: "sheet" | "key" }>} */ { ask, words: all, number, addresses = [] }) {
-  const [label, word] = field(`Then type word ${number} from your paper`, make("input", { required: true }));
-  const heading = (/** @type {string} */ name) => make("h2", {}, name);
-  const list = make("ol", { translate: false }, ...all.map((one) => make("li", {}, one)));
-  const sheet = ask === "key"
-    ? [heading("Potluck: the club’s key"), list, text("These words bring back no files. They let you throw a machine out of the club, and invite from a new one. Keep them apart from this computer.")]
-    : [
-      heading("Potluck recovery sheet"), text("Whoever reads these words can read your files. Keep the paper away from this computer, where fire and thieves do not come."),
-      list,
-      heading("Addresses of the club"), make("ul", { translate: false }, ...addresses.map((one) => make("li", {}, one)), make("li", { className: "blank" }), make("li", { className: "blank" })),
-      heading("To get the files back"),
-      text("Install Potluck on any computer, start it, and choose “I have lost my computer”. Type the words and one address. If none answers, nothing is lost: any member can tell you a newer one, and the words never change."),
-      heading("If you inherit this"),
-      text("The photos and papers of this sheet’s owner lie encrypted on the computers of some friends. Only these words open them, and nobody can replace the words. Do as above, and soon: ask the friends to keep their machines running until you have."),
-    ];
-  const print = make("button", { type: "button", onclick: () => window.print() }, "Print");
-  return {
-    title: ask === "key" ? "Print the club’s key too" : "Print this sheet, or copy it by hand",
-    parts: [text("This computer will not keep the words."), make("article", { id: "sheet" }, ...sheet), make("p", { className: "row" }, print), label],
-    go: "I have it on paper",
-    read: () => ({ text: word.value }),
-  };
-}
-
-/** @returns {Screen} */
-function form(/** @type {Form} */ { title, lines, warnings, options, field: asked, letter, details, go }) {
-  const [list, chosen] = choice(options.map(([label, note], at) => [at, label, note]), 0);
-  const [label, input] = field(asked?.label ?? "", asked?.is_long ? make("textarea", { rows: 3 }) : make("input", { value: asked?.value ?? "" }));
-  const [frame, copy] = field("The text to send", make("textarea", { id: "invitation", rows: 10, readOnly: true, value: letter }));
-  copy.onfocus = () => copy.select();
-  const parts = [
-    ...lines.map((line) => text(...plainly(line))),
-    ...warnings.map((warning) => make("p", { className: "said error" }, warning)),
-    options.length > 0 ? list : "",
-    asked ? label : "",
-    letter && frame,
-    details && folded(details),
-  ];
-  return { title, parts, go, read: () => ({ text: input.value, option: chosen() }) };
-}
-
-/** @returns {Screen} */
-function screenOf(/** @type {Question} */ question) {
-  const [label, address] = field("Address", make("input", {}));
-  const read = () => ({ address: address.value });
+function isRepeatable({ question, answer }) {
   switch (question.ask) {
-    case "form": return form(question);
-    case "way": return way();
-    case "words": return words(question.needs_address);
-    case "computer": return computer(question);
-    case "recovery": return recovery(question);
-    case "folders": return folders(question);
-    case "space": return space(question);
-    case "alone": return alone();
-    case "harm": return yesOrNo("This takes room that a member uses", question.consequences, ["Go on", "Give as much as before"]);
-    case "sheet": case "key": return paper(question);
-    case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
-    case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);
-    case "link": return yesOrNo("A link leads elsewhere", `${question.link} is a link to ${question.target}.`, ["Keep that too", "Leave it out"]);
-    case "disk": return yesOrNo("Has this disk survived?", `${question.folder} (${size(question.bytes)}) lay on a disk of its own.`,
-      ["I still have it, unharmed: go on backing it up", "It is lost or damaged: fetch its files"], question.is_likely);
-    case "seen": return yesOrNo("Potluck has sent you a test notice", "Did you see it, at the edge of the screen?", ["Yes", "No"]);
-    case "router": return yesOrNo("Friends must reach this machine", "May Potluck ask your router for its address and a port?", ["Yes", "No, I open the port myself"]);
-    case "dht": return yesOrNo("If your address changes", question.terms, ["Publish the addresses", "No, keep them private"], false);
-    case "door": return {
-      title: "The way in from other houses",
-      parts: [
-        text(`${question.has_refused ? "The router has opened no port. " : ""}${capital(question.forward)}.`),
-        text("Then type your home’s outside name or address. In a private network such as Tailscale, forward nothing, and type this machine’s address there. Without an address, only this house can join."),
-        label,
-      ],
-      read,
-    };
+    case "form": return question.is_question;
+    // A code works only once.
+    case "way": return answer.way !== "another" || !answer.text?.trim();
+    case "computer": case "recovery": return !answer.yes;
+    case "earlier": case "words": case "address": case "disk": case "link": case "folders": case "alone": return true;
+    default: return false;
   }
 }
 
 /** @param {Stand} stand */
-function show({ turn, asked, warnings, error, ended, progress, is_errand: isErrand }) {
-  const isWaiting = !asked && !ended;
+function showButtons({ asked, error, ended }) {
   const question = asked?.question;
-  typed("setup-fields", HTMLFieldSetElement).disabled = !asked;
-  part("setup-wait").hidden = !isWaiting;
-  fill("setup-progress", showProgress("setup-wait", isWaiting ? progress : null));
-  part("setup-go").hidden = ended || (!asked && !screen) || (question?.ask === "form" && !question.go);
-  part("setup-anew").hidden = !ended && (!question || question.ask === "way" || (question.ask === "form" && question.is_last));
-  fill("setup-anew", !isErrand ? "Back to the first question" : ended ? "Back" : "Cancel");
-  if (isErrand && !screen) fill("setup-title", ended ? "That cannot be done now" : "One moment…");
-  // An errand's forms say in plain words what its commands print.
-  fill("setup-warnings", ...(isErrand && warnings.length > 0 ? [folded(warnings.join("\n"))] : warnings.map((warning) => text(...plainly(capital(warning))))));
-  if (error) attempt("setup-said", () => Promise.reject(new Error(error)));
-  if (!asked || turn === shown) return;
+  const isLast = question?.ask === "form" && question.is_last;
+  const canGoBack = trail.length > 0 && trail.every(isRepeatable) && (question ? !isLast : error !== null && !isErrand)
+    && (!isErrand || hasOwnErrand());
+  part("setup-go").hidden = ended || (!asked && !current) || (question?.ask === "form" && !question.go);
+  part("setup-back").hidden = !canGoBack;
+  part("setup-retry").hidden = error === null || isErrand || trail.length === 0;
+  part("setup-anew").hidden = (canGoBack && !isErrand) || (!ended && (!question || question.ask === "way" || isLast));
+  fill("setup-anew", !isErrand ? "Start again" : ended ? "Close" : "Cancel");
+}
+
+/** @param {NonNullable<Stand["asked"]>} asked */
+function showQuestion({ question, trouble }) {
   // A question that comes again keeps what was typed.
-  const isRepeated = asked.trouble !== null && part("setup-form").dataset.ask === asked.question.ask;
-  if (!isRepeated || !screen) {
-    screen = screenOf(asked.question);
-    part("setup-form").dataset.ask = asked.question.ask;
+  const refused = trouble && trail.at(-1)?.question.ask === question.ask ? trail.pop() : undefined;
+  const screen = refused?.screen ?? (toRestore && isSame(toRestore.question, question) ? toRestore.screen : screenOf(question, send));
+  toRepeat = [];
+  toRestore = undefined;
+  if (screen !== current?.screen) {
     fill("setup-title", screen.title);
     fill("setup-go", screen.go ?? "Continue");
     part("setup-body").replaceChildren(...screen.parts);
     part("setup-title").focus();
   }
-  shown = turn;
-  part("setup-said").classList.toggle("error", asked.trouble !== null);
-  const trouble = plainly(asked.trouble ? `${capital(asked.trouble)}.` : "");
-  fill("setup-said", asked.trouble && !trouble[0] ? "That has not worked." : "", ...trouble);
+  current = { question, screen };
+  part("setup-said").classList.toggle("error", trouble !== null);
+  fill("setup-said", trouble && !trouble.plain ? "That has not worked." : "", ...(trouble ? told(trouble) : []));
   // The agent ends on this answer, so it may never reply.
-  if (screen.go === "") call("guide", { answer: [turn, {}], anew: false }).catch(() => null);
+  if (screen.go === "") call("guide", { answer: [shown, {}], anew: false }).catch(() => null);
+}
+
+/** @param {Stand} stand */
+function show(stand) {
+  const { turn, asked, warnings, error, ended, progress } = stand;
+  isErrand = stand.is_errand;
+  if (asked && turn !== shown) {
+    shown = turn;
+    if (asked.question.ask !== "address") toRepeat = toRepeat.filter(({ question }) => question.ask !== "address");
+    const step = toRepeat.shift();
+    if (step && !asked.trouble && isSame(step.question, asked.question)) return void answerWith(step);
+    showQuestion(asked);
+  }
+  const isWaiting = !asked && !ended;
+  typed("setup-fields", HTMLFieldSetElement).disabled = !asked;
+  part("setup-wait").hidden = !isWaiting;
+  fill("setup-progress", showProgress("setup-wait", isWaiting ? progress : null));
+  showButtons(stand);
+  if (isErrand && !current) fill("setup-title", ended ? "That cannot be done now" : "One moment…");
+  fill("setup-warnings", ...sorted(warnings, (warning) => make("div", {}, ...told(warning))));
+  if (!error) return;
+  part("setup-said").classList.add("error");
+  fill("setup-said", "That has not worked. ", ...told(error));
 }
 
 /** Takes the words off the page. */
 export function clearSetup() {
-  [screen, shown] = [null, -1];
+  shown = -1;
+  current = null;
+  forgetErrand();
+  trail = [];
+  toRepeat = [];
+  toRestore = undefined;
   part("setup-body").replaceChildren();
   fill("setup-said");
-  delete part("setup-form").dataset.ask;
 }
 
 /** Shows how the set-up stands, and says whether it still needs the screen. */
 export async function followSetup() {
-  if (screen?.go === "") return true;
+  if (current?.screen.go === "") return true;
   const stand = await call("guide", { anew: false });
   if (stand && (!stand.ended || stand.error)) return (show(stand), true);
   clearSetup();
-  part("arrived").hidden = !stand?.warnings.length;
-  fill("arrived", make("h2", {}, "Potluck is set up, but note this"), ...(stand?.warnings ?? []).map((warning) => text(...plainly(capital(warning)))));
+  if (stand && stand.turn !== endedTurn && stand.warnings.some(({ plain }) => plain)) remember(stand.warnings);
+  endedTurn = stand?.turn ?? endedTurn;
   return false;
 }
 
-const send = (/** @type {Answer} */ answer) => attempt("setup-said", async () => {
-  const stand = await call("guide", { answer: [shown, answer], anew: false });
-  if (stand) show(stand);
+/** @param {Step} step */
+const answerWith = (step) => attempt("setup-said", async () => {
+  trail.push(step);
+  // What comes of it is shown by the next look, so that this ends before that begins.
+  await call("guide", { answer: [shown, step.answer], anew: false });
+});
+
+/** @param {Answer} answer */
+function send(answer) {
+  if (!current) return;
+  typed("setup-fields", HTMLFieldSetElement).disabled = true;
+  answerWith({ ...current, answer });
+}
+
+/**
+ * Starts again, repeats so many steps, and then shows the next one as it was filled in.
+ * @param {number} count
+ */
+const repeat = (count) => attempt("setup-said", async () => {
+  // A second click finds the trail empty.
+  if (trail.length === 0) return;
+  typed("setup-fields", HTMLFieldSetElement).disabled = true;
+  toRepeat = trail.slice(0, count);
+  toRestore = trail[count];
+  trail = [];
+  await (isErrand ? restartErrand() : call("guide", { anew: true }));
 });
 
 part("setup-form").onsubmit = (event) => {
   event.preventDefault();
-  if (screen) send(screen.read());
+  if (current) send(current.screen.read());
+};
+part("setup-back").onclick = () => repeat(trail.length - 1);
+part("setup-retry").onclick = () => {
+  const changing = trail.findIndex((step) => !isRepeatable(step));
+  repeat(changing < 0 ? trail.length : changing);
 };
 part("setup-anew").onclick = () => attempt("setup-said", async () => {
   clearSetup();

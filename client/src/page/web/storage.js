@@ -6,6 +6,9 @@ import { errandButton } from "./errand.js";
 
 const COLOURS = 6;
 
+const WAITING = "Your backups no longer need this: files that you removed, and what was left over when Potluck added spare copies. It is kept for a while in case of a mistake.";
+const EXTRA = "The club makes extra copies when a machine comes or goes. Potluck clears them by itself.";
+
 /** @typedef {{ bytes: number, element: HTMLElement }} Patch */
 
 let loading = new AbortController();
@@ -74,12 +77,18 @@ function open(trail) {
 function showAges() {
   const { signal } = (counting = new AbortController());
   attempt("ages-said", async () => {
-    const { present, old_versions: old, deleted, deleted_until_ms: until } = await call("room-use", {}, signal);
+    const [{ present, old_versions: old, deleted, deleted_until_ms: until }, status] = await Promise.all([
+      call("room-use", {}, signal), call("verdict", {}, signal).catch(() => null)]);
+    const used = status?.page.room?.used ?? present + old + deleted;
+    // The nodes' figure is an estimate from shards.
+    const waiting = deleted > 0 ? Math.min(deleted, Math.max(0, used - present - old)) : 0;
     const ages = [
-      { bytes: present, label: "Present files", note: "As the last backups have them, compressed." },
+      { bytes: present, label: "Present files", note: "The last backups of all your computers, compressed. Equal files count once." },
       { bytes: old, label: "Old versions", note: "They go when old backups are thinned out." },
-      { bytes: deleted, label: "Deleted data", note: until ? `The last of it goes on ${date(until)}.` : "None is waiting." },
+      { bytes: waiting, label: "Waiting to be freed", note: until ? `${WAITING} The last of it goes on ${date(until)}.` : "None is waiting." },
     ];
+    const rest = used - sum(ages);
+    if (rest > used / 100) ages.push({ bytes: rest, label: "Extra copies and leftovers", note: EXTRA });
     part("ages-bar").replaceChildren(...ages.map(({ bytes }, at) => {
       const piece = make("span", { className: `colour-${at}` });
       piece.style.flexGrow = String(bytes);
@@ -87,7 +96,7 @@ function showAges() {
     }));
     fill("ages", ...ages.map(({ bytes, label, note }, at) => make("div", {},
       make("span", { className: `swatch colour-${at}` }), label, make("p", { className: "figure" }, size(bytes)), make("small", {}, note))));
-    if (deleted > 0) part("ages").lastElementChild?.append(errandButton("End it now…", { do: "free-deleted" }, "ages-said"));
+    if (deleted > 0) part("ages").children[2]?.append(errandButton("Free it now…", { do: "free-deleted" }, "ages-said"));
   }, "Counting…");
 }
 

@@ -1,5 +1,8 @@
 // What the agent answers (../calls.rs). Only the type checker reads this file.
 
+/** See `engine/src/message.rs`. */
+export interface Message { plain: string; text: string; has_details: boolean; remedy: Remedy | null }
+
 export interface Item { source: string; key: string }
 
 export interface Entry extends Item {
@@ -15,16 +18,16 @@ export interface Entry extends Item {
   forgotten?: Source;
 }
 
-export interface SearchEnd { end: true; more: boolean; why: string | null }
+export interface SearchEnd { end: true; more: boolean; why: Message | null }
 
 export interface Source {
   id: string; time_ms: number; host: string | null; paths: string | null;
-  own: boolean; complete: boolean; has_places: boolean;
+  own: boolean; complete: boolean; has_places: boolean; bytes: number | null;
 }
 
-export interface Copy { folder: string; text: string; beside_originals?: boolean }
+export interface Copy { folder: string; plain: string; failure: string | null; beside_originals?: boolean }
 
-export interface Progress { progress: string; bytes: number; total?: number; seconds_left?: number }
+export interface Progress { progress: string; bytes: number; total?: number; sent_bytes?: number; seconds_left?: number }
 
 export interface StoragePart extends Item { name: string; bytes: number; is_folder: boolean; time_ms: number }
 
@@ -41,14 +44,14 @@ export interface Activity {
   undelivered: string[];
   recovery: {
     host: string; bytes: number; total_bytes: number; files: number; put_aside: number; aside: string;
-    left_out: number; reasons: string[]; notes: string[]; partial: boolean; waits: boolean; ended_ms: number | null;
+    left_out: number; reasons: string[]; messages: Message[]; partial: boolean; waits: boolean; ended_ms: number | null;
     provisional: boolean; awaits_last_backup: boolean;
   } | null;
 }
 
 export interface Plan {
   name: string; time_ms: number; moves: [string, string][]; aside: string; bytes: number; free: number;
-  is_shut_out: boolean; notes: string[]; settings: string[]; commands: string; replaces: boolean; asks_backup: boolean;
+  is_shut_out: boolean; notes: Message[]; settings: Message[]; commands: string; replaces: boolean; asks_backup: boolean;
   backups: { id: string; time_ms: number; bytes: number; lost_after: number | null }[];
 }
 
@@ -61,10 +64,10 @@ export interface Listed { name: string; time_ms: number; bytes: number; folders:
 
 /** See `cli/setup/errands.rs`. */
 export type Errand =
-  | { do: "address" | "space" | "move" | "join-again" | "leave" | "uninstall" | "invite" | "scheme" | "hand-over" | "take-over" }
-  | { do: "start" | "free-deleted" }
+  | { do: "address" | "dht" | "space" | "move" | "join-again" | "leave" | "uninstall" | "invite" | "cancel-invite" | "scheme" | "hand-over" | "take-over" }
+  | { do: "start" | "free-deleted" | "new-words" }
   | { do: "confirm"; machines: string[] }
-  | { do: "remove"; machines: string[]; vaults: string[] }
+  | { do: "remove"; machines: string[]; vaults: string[]; for_good?: boolean }
   | { do: "erase"; key: string }
   | { do: "give"; source: string; key: string } | { do: "receive" }
   | { do: "remedy"; action: string; subject: string };
@@ -72,9 +75,10 @@ export type Errand =
 export interface Form {
   title: string; lines: string[]; warnings: string[]; options: [string, string][]; letter: string; details: string;
   field: { label: string; value: string; is_long: boolean } | null; go: string; is_last: boolean;
+  is_question: boolean; is_open_choice: boolean;
 }
 
-/** See `machine/ways/guide.rs`. */
+/** See `operations/ways/guide.rs`. */
 export type Question =
   | ({ ask: "form" } & Form)
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
@@ -95,12 +99,12 @@ export interface Answer {
   yes?: boolean; commands?: boolean; backup?: string; option?: number;
 }
 
-export interface Stand {
-  turn: number; asked: { question: Question; trouble: string | null } | null;
-  warnings: string[]; error: string | null; ended: boolean; is_errand: boolean; progress: Progress | null;
-}
+export interface Screen { title: string; parts: (Node | string)[]; read: () => Answer; go?: string }
 
-interface Ran<Result> { result: Result; warnings: string[] }
+export interface Stand {
+  turn: number; asked: { question: Question; trouble: Message | null } | null;
+  warnings: Message[]; error: Message | null; ended: boolean; is_errand: boolean; progress: Progress | null;
+}
 
 export interface Gap { kind: string; path: string; count: number; bytes: number; stand_ins: number; accepted: boolean }
 
@@ -116,38 +120,44 @@ export interface Machine {
 /** Which buttons a member sees. The nodes decide what it may do. */
 export interface Role { hasNode: boolean; governs: boolean }
 
-export interface Remedy { action: string; label: string; line: string; command: string[] }
+export interface Remedy { action: string; label: string; line: string; target?: string }
 
 export interface Problem {
   kind: string; summary: [string, string]; text: string; advice: string; subject: string; remedy: Remedy | null;
   dismissal: string | null;
 }
 
+export interface FileRoom { used: number | null; sure: number; borrowed: number }
+
 export interface Status {
-  answer: Status["safety"];
+  /** See `engine/src/health/page.rs`. */
+  page: {
+    headline: { answer: "yes" | "careful" | "no" | "unknown"; reason: string; advice: string; remedy: Remedy | null; problem: number | null };
+    under_way: "first-backup" | "recovery" | null;
+    room: FileRoom | null;
+    evicted: string[];
+  };
   gaps: Gap[] | null;
   omitted_folders?: Record<string, string>;
   computer: { backed_up_ms: number | null; restores_only: boolean } | null;
   club: Member[];
-  safety: { answer: string; text: string; advice: string | null };
+  safety: { answer: string };
   concerns: { kind: string; text: string }[];
   last_backup: { time_ms: number; bytes: number; host: string; complete: boolean } | null;
   other_backups: unknown[] | null;
   problems: Problem[];
-  room: { cluster_bytes: number | null; quota_bytes: number | null };
   shares: { name: string; given_bytes: number; taken_bytes: number }[] | null;
-  share: { given_bytes: number; taken_bytes: number } | null;
 }
 
 export interface Putting {
   ended: boolean; cancelled: boolean; bytes: number; total: number; files: number; same: number; left_out: number;
-  places: string[]; problems: string[];
+  places: string[]; problems: Message[];
 }
 
 export type Fields = Record<string, string | number | boolean>;
 export interface Selection { folders: string[]; skipped: string[]; patterns: string[]; kinds?: string[]; upload: string; download: string }
 export type Settings = Fields & { keep: Fields; notify: Fields };
-export interface Saved { settings: Settings; selection: Selection | null; why: string | null; may_thin: boolean }
+export interface Saved { settings: Settings; selection: Selection | null; why: Message | null; may_thin: boolean }
 
 export interface Devices {
   devices: { name: string; revoked: boolean; own: boolean; writes: boolean; deletes: boolean; since_ms: number }[];
@@ -161,7 +171,7 @@ type Nothing = Record<string, never>;
 export interface Calls {
   "guide": [{ answer?: [number, Answer]; anew: boolean }, Stand | null];
   "doors": [Nothing, { machines: { id: string; name: string; address: string | null; invites: boolean }[]; has_node: boolean }];
-  "reach": [{ deputy?: string; key: string }, Ran<{ why: string; steps: string[]; deputy: string | null }>];
+  "reach": [{ deputy?: string; key: string }, { way: string; why: string; steps: string[]; forward: string; deputy: string | null }];
   "errand": [{ errand: Errand }, null];
   "dismiss": [{ token: string }, null];
   "disks": [Nothing, { path: string; name: string; free: number; total: number; has_originals: boolean }[]];
@@ -181,13 +191,14 @@ export interface Calls {
   "versions": [{ item: Item }, { versions: Entry[]; shown: number | null; unread: number }];
   "thumbnail": [{ item: Item }, never];
   "ticket": [{ items: Item[]; download: boolean }, string];
+  "has-conflict": [{ items: Item[] }, boolean];
   "put-back": [{ items: Item[]; replace: boolean; into?: string }, null];
   "putting": [{ cancel: boolean }, Putting | null];
   "folders": [{ path?: string }, { path: string; names: string[] }];
   "size": [{ path: string }, { bytes: number; whole: boolean }];
   "settings": [Nothing, Saved];
   "save": [{ settings: Settings; selection: Selection | null }, Saved];
-  "test-notices": [Nothing, string[]];
+  "test-notices": [Nothing, Message[]];
   "devices": [Nothing, Devices];
   "add-device": [{ name: string; words: string }, string];
   "revoke": [{ name: string; words: string }, Devices];

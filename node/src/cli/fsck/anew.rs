@@ -23,7 +23,7 @@ pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
         bail!(
             "{} holds a store, which stays as it is: 'potluck node fsck {}' checks it",
             folder.display(),
-            data.display()
+            potluck_proto::human::shell_word(data)
         );
     }
     let disk: Arc<dyn Disk> = Arc::new(FolderDisk::open(&folder)?);

@@ -275,7 +275,7 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
         say("\nThe store is sound.");
         return text;
     }
-    let data = path.display();
+    let data = potluck_proto::human::shell_word(path);
     say("\nWhat to do next:");
     let mendable = counts.shards > counts.unreadable || report.store_file != StoreFile::Sound;
     if done.is_none() && mendable {

@@ -12,7 +12,7 @@ use super::changes::{Presence, State};
 use crate::core::Core;
 use crate::core::activity::history::{Event, Hour, Level};
 use crate::metrics::label::AuditResult;
-use crate::shift;
+use crate::policy::shift;
 use crate::upkeep::rest;
 
 /// Time between two looks. A shorter change may go untold.

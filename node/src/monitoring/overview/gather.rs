@@ -1,6 +1,7 @@
 //! Asks the members for their status when somebody looks. However many look, one round runs at a time.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::core::Core;
-use crate::core::overview::Gathered;
+use crate::core::overview::{Gathered, MemberWork};
 use crate::membership::View;
 
 /// The shortest time from one round's start to the next.
@@ -47,12 +48,18 @@ const SETTLING: Duration = Duration::from_secs(30);
 const REPLY_BYTES: usize = 256_000;
 const REPLY_BYTES_A_NODE: usize = 256;
 
+/// After a longer pause between two rounds, a member may have come and gone unseen.
+const UNBROKEN_MS: u64 = 120_000;
+
 /// What members said before, which still matters while they are silent.
 #[derive(Default)]
 struct Memory {
     narrowest: BTreeMap<NodeId, u32>,
     pages: BTreeMap<NodeId, SocketAddr>,
     backed_up_ms: BTreeMap<VaultId, u64>,
+    away_since_ms: BTreeMap<NodeId, u64>,
+    /// The time of the last round, in milliseconds since 1970.
+    heard_ms: u64,
 }
 
 impl Core {
@@ -91,6 +98,7 @@ impl Core {
             None => Memory::default().judge(self.membership.view(), &[], Instant::now() - self.uptime()),
         };
         old.overview.verdict = Verdict::pending("this node is asking the other machines");
+        old.wording = None;
         old.by_vault.values_mut().for_each(|verdict| verdict.clone_from(&old.overview.verdict));
         old.overview.majority = self.membership.view().majority();
         Arc::new(old)
@@ -109,6 +117,7 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             let (view, at) = (core.membership.view(), Instant::now());
             let replies = ask_all(&core, &view).await;
             memory.hear_of_backups(&view, &replies, (core.clock)());
+            memory.hear_of_absences(view.table.members().map(|record| record.node()), &replies, (core.clock)());
             core.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
             sleep_until(at + PAUSE).await;
         }
@@ -133,6 +142,32 @@ impl Memory {
         }
     }
 
+    /// An absence began when a round first missed the member, or earlier if most of the others say so.
+    fn hear_of_absences(
+        &mut self,
+        members: impl Iterator<Item = NodeId>,
+        replies: &[(NodeId, StatusReply)],
+        now_ms: u64,
+    ) {
+        let mut told: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
+        for absence in replies.iter().flat_map(|(_, status)| &status.absences) {
+            if let Some(node) = NodeId::from_slice(&absence.node) {
+                told.entry(node).or_default().push(absence.ms);
+            }
+        }
+        let is_unbroken = now_ms.abs_diff(self.heard_ms) < UNBROKEN_MS;
+        let since_ms = |node: NodeId| {
+            let mut lengths_ms = told.remove(&node).unwrap_or_default();
+            lengths_ms.sort_unstable_by_key(|ms| Reverse(*ms));
+            let told_ms = now_ms.saturating_sub(lengths_ms.get(replies.len() / 2).copied().unwrap_or(0));
+            let seen_ms = self.away_since_ms.get(&node).copied().filter(|_| is_unbroken);
+            (node, seen_ms.map_or(told_ms, |seen_ms| seen_ms.min(told_ms)))
+        };
+        let heard = BTreeSet::from_iter(replies.iter().map(|(node, _)| *node));
+        self.away_since_ms = members.filter(|node| !heard.contains(node)).map(since_ms).collect();
+        self.heard_ms = now_ms;
+    }
+
     fn judge(&mut self, view: Arc<View>, replies: &[(NodeId, StatusReply)], at: Instant) -> Gathered {
         for (node, status) in replies {
             self.narrowest.remove(node);
@@ -142,15 +177,19 @@ impl Memory {
         }
         let narrowest = view.table.electors().filter_map(|node| self.narrowest.get(&node)).min().map(|n| *n as usize);
         let reports = replies.iter().map(|(node, status)| (*node, status));
-        let ClusterJudgement { overview, by_vault, vaults_without_quorum } =
-            ClusterJudgement::of(&view.table, &view.ring, reports, narrowest);
+        let (ClusterJudgement { overview, by_vault, vaults_without_quorum }, wording) =
+            ClusterJudgement::with_wording(&view.table, &view.ring, reports, narrowest);
         let heard: BTreeMap<_, _> = replies.iter().map(|(node, status)| (node, status)).collect();
         let scheme = view.club().scheme();
         let planned = (scheme, Room::of(&view.table, scheme, |node| heard.get(node).copied()));
         let books = replies.iter().filter_map(|(node, status)| Some((*node, status.books.as_ref()?)));
         let shares = Shares::of(&view.table, &view.club().disks(), books).without_departed(&view.table, None);
+        let work = |status: &StatusReply| MemberWork { repaired_bytes: status.repaired_bytes, rest: status.work };
         Gathered {
+            work: replies.iter().map(|(node, status)| (*node, work(status))).collect(),
+            away_since_ms: self.away_since_ms.clone(),
             overview,
+            wording: Some(wording),
             by_vault,
             vaults_without_quorum,
             planned,
@@ -191,5 +230,27 @@ async fn ask(core: &Core, view: &View, node: NodeId) -> Option<StatusReply> {
             tracing::debug!(%error, "a node did not tell its status");
             None
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_absence_keeps_its_start_until_the_member_answers_or_nobody_has_looked() {
+        let [away, witness] = [NodeId([1; 32]), NodeId([2; 32])];
+        let mut memory = Memory::default();
+        let mut round = |now_ms: u64, away_for_ms: Option<u64>, is_back: bool| {
+            let absence = away_for_ms.map(|ms| wire::Absence { node: away.0.to_vec().into(), ms });
+            let mut replies = vec![(witness, StatusReply { absences: Vec::from_iter(absence), ..Default::default() })];
+            replies.extend(is_back.then(|| (away, StatusReply::default())));
+            memory.hear_of_absences([away, witness].into_iter(), &replies, now_ms);
+            Vec::from_iter(memory.away_since_ms.values().copied())
+        };
+        assert_eq!(round(1_000_000, None, false), [1_000_000]);
+        assert_eq!(round(1_070_000, Some(60_000), false), [1_000_000]);
+        assert_eq!(round(9_000_000, Some(3_000_000), false), [6_000_000]);
+        assert!(round(9_010_000, None, true).is_empty());
     }
 }

@@ -1,5 +1,8 @@
 //! The overview in Prometheus' text format.
 
+mod machines;
+mod repair;
+
 use std::time::Duration;
 
 use potluck_proto::cert::VaultCert;
@@ -25,6 +28,8 @@ impl Core {
         text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
             + &shares(table, &last.shares)
             + &backups(&last)
+            + &machines::text(&last)
+            + &repair::text(table.cluster(), &last.overview)
     }
 }
 

@@ -22,8 +22,13 @@ impl Core {
         let last = self.look();
         let (overview, (scheme, room)) = (&last.overview, &last.planned);
         let reasons = overview.stripes.short.iter().map(|short| {
-            let (reason, text) = (short.reason().name(), short.told());
-            json!({ "reason": reason, "stripes": short.stripes, "bytes": short.bytes, "text": text })
+            json!({
+                "reason": short.reason().name(),
+                "stripes": short.stripes,
+                "bytes": short.bytes,
+                "text": short.told(),
+                "predicate": short.predicate(),
+            })
         });
         let vaults = overview.vaults.iter().map(|vault| {
             let (id, member) = (vault.vault.to_string(), last.view.table.owner_name(&vault.vault));
@@ -53,6 +58,7 @@ impl Core {
             "node": last.view.me.to_string(),
             "age_ms": last.at.elapsed().as_millis() as u64,
             "verdict": overview.verdict,
+            "headline": last.wording.as_ref().map(|wording| json!({ "lead": wording.lead(), "reason": wording.reason })),
             "majority": overview.majority,
             "capacity_bytes": overview.capacity_bytes,
             "used_bytes": overview.used_bytes,

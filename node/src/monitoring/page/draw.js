@@ -90,11 +90,11 @@ function table(id, titles, items, cells, none) {
 
 // ---- sections ------------------------------------------------------------------------------------------------------
 
-function drawVerdict({ answer, text, advice }) {
-  // The first words are the answer, and are set large.
-  const lead = text.match(/^[\w ]{2,20}[.,:](?= |$)/)?.[0] ?? "";
+// The lead ends with its punctuation, and is set large.
+function drawVerdict({ answer, text, advice }, headline) {
+  const { lead, reason } = headline ?? { lead: "", reason: text };
   byId("verdict").className = answer;
-  put("answer", lead && el("strong", lead), text.slice(lead.length));
+  put("answer", lead && el("strong", lead), lead && " ", reason);
   put("advice", advice);
   document.title = lead ? `${lead.slice(0, -1)} · Potluck` : "Potluck";
 }
@@ -120,9 +120,8 @@ function drawRepair({ repair: { left_ms: left, reasons }, majority, verdict }) {
   put("repair",
     el("p.figure", left > 0 ? `${duration(left)} left` : state),
     !majority && el("p", el("strong.careful", "This node reaches at most half of the machines.")),
-    // The node's text begins with a bare number.
-    open.map(({ text, stripes, bytes }) =>
-      el("p.quiet", el("bdi", text.replace(/^\d+/, count(stripes, "block"))), `. To rebuild: ${size(bytes)}.`)));
+    open.map(({ predicate, stripes, bytes }) =>
+      el("p.quiet", el("bdi", `${count(stripes, "block")} ${predicate}`), `. To rebuild: ${size(bytes)}.`)));
 }
 
 function drawRoom({ used_bytes: used, capacity_bytes: capacity, vaults, shares, room }) {
@@ -220,7 +219,7 @@ function drawEvents({ events }) {
 function drawAll(cluster, activity) {
   const label = cluster.members.find((member) => member.id === cluster.node)?.label ?? short(cluster.node);
   put("where", `Cluster ${short(cluster.cluster)}, seen from `, el("bdi", label));
-  drawVerdict(cluster.verdict);
+  drawVerdict(cluster.verdict, cluster.headline);
   for (const draw of [drawBears, drawRepair, drawRoom, drawMachines, drawZones]) draw(cluster);
   for (const draw of [drawOwn, drawHours, drawEvents]) draw(activity);
   byId("details").hidden = false;

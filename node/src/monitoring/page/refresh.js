@@ -21,26 +21,26 @@ function stored(use) {
 }
 
 // Shows a message in place of the verdict and of all figures.
-function say(text, advice) {
+function say(lead, reason, advice) {
   shown = null;
   byId("details").hidden = true;
-  drawVerdict({ answer: "unknown", text, advice });
+  drawVerdict({ answer: "unknown", advice }, { lead, reason });
   put("age", answeredAt && ["Last answer: ", time(answeredAt)]);
 }
 
 function askForToken() {
-  const text = token ? "Token needed. That is not this node's token." : "Token needed. This node wants its token.";
+  const text = token ? "That is not this node's token." : "This node wants its token.";
   const warning = isSecureContext ? "" : " This connection is not encrypted: others on the network can read the token.";
-  say(text, `It is in the file http.token in the node's data folder.${warning}`);
+  say("Token needed.", text, `It is in the file http.token in the node's data folder.${warning}`);
   byId("login").hidden = false;
   byId("token").focus();
 }
 
-function explain({ status, reason }) {
+function explain({ status, reason, isStarting }) {
   if (status === 401) askForToken();
-  else if (status === 403) say("Cannot see. This node refuses the request.", reason);
-  else if (reason?.startsWith("The node is starting")) say(`Not known yet. ${reason}`);
-  else say("Cannot see. This node does not answer.", "The data may be fine: ask another node. This page keeps trying.");
+  else if (status === 403) say("Cannot see.", "This node refuses the request.", reason);
+  else if (isStarting) say("Not known yet.", reason);
+  else say("Cannot see.", "This node does not answer.", "The data may be fine: ask another node. This page keeps trying.");
 }
 
 async function ask(path, signal) {
@@ -48,7 +48,7 @@ async function ask(path, signal) {
   const response = await fetch(`api/v1/${path}`, { signal, headers });
   if (response.ok) return response.json();
   const text = (await response.text()).trim().slice(0, 300);
-  throw { status: response.status, reason: text && `${text[0].toUpperCase()}${text.slice(1)}.` };
+  throw { status: response.status, isStarting: response.headers.has("retry-after"), reason: text && `${text[0].toUpperCase()}${text.slice(1)}.` };
 }
 
 function show(answers) {
@@ -57,7 +57,7 @@ function show(answers) {
     [shown, answeredAt] = [answers, Date.now()];
     put("age", `The machines were asked at ${new Date(answeredAt - answers[0].age_ms).toLocaleTimeString()}.`);
   } catch {
-    say("Cannot see. This page does not understand the node's answer.", "Reload the page.");
+    say("Cannot see.", "This page does not understand the node's answer.", "Reload the page.");
   }
 }
 
@@ -66,7 +66,7 @@ async function refresh() {
   round?.abort();
   const own = (round = new AbortController());
   // A hidden tab asks nothing, so it must not keep a verdict.
-  if (document.hidden) return say("Asking the node…");
+  if (document.hidden) return say("", "Asking the node…");
   timer = setTimeout(() => own.abort(), DEADLINE_MS);
   const [outcome] = await Promise.allSettled([Promise.all([ask("cluster", own.signal), ask("activity", own.signal)])]);
   if (own !== round) return;
@@ -94,6 +94,6 @@ for (const button of document.querySelectorAll("[aria-controls]")) {
 }
 
 // Timers stand still while a laptop sleeps, but the clock goes on.
-setInterval(() => shown && Date.now() - answeredAt > 2 * (INTERVAL_MS + DEADLINE_MS) && say("Asking the node…"), 500);
+setInterval(() => shown && Date.now() - answeredAt > 2 * (INTERVAL_MS + DEADLINE_MS) && say("", "Asking the node…"), 500);
 document.addEventListener("visibilitychange", refresh);
 refresh();

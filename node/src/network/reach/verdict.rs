@@ -127,6 +127,7 @@ impl Facts {
                 State::Opened { outside, .. } => !self.is_advertised && !self.addresses.contains(&outside),
                 state => state == State::Asking,
             },
+            ..wire::Reach::default()
         }
     }
 

@@ -22,6 +22,9 @@ const ASK_DISK_EVERY: u32 = 64;
 /// With less room than this, in bytes, every put queries the free space.
 const ASK_DISK_BELOW: u64 = 1 << 30;
 
+/// Segments may be so many times as long, or as short, as suits the capacity. Above 4.3 GB, all changes fit that.
+const SEGMENT_MISFIT: u64 = 4;
+
 /// The target headroom for puts is the capacity divided by this. Below it, freeing trash and dead records pays off.
 const AT_HAND: u64 = 20;
 
@@ -173,6 +176,20 @@ impl SegmentStore {
         granted.map(|_| ()).ok_or(StoreError::Full)
     }
 
+    /// Offers so many bytes from now on. It changes nothing, and returns false, if the length of its segments would not
+    /// suit that: only opening the store chooses another.
+    pub(crate) fn resize(&self, capacity: u64) -> std::io::Result<bool> {
+        let suited = super::segment_bytes(capacity.min(self.disk.space()?.total));
+        if suited.max(self.segment_bytes) > SEGMENT_MISFIT * suited.min(self.segment_bytes) {
+            return Ok(false);
+        }
+        let mut room = lock(&self.room);
+        self.capacity.store(capacity, Ordering::Relaxed);
+        self.tight.store(false, Ordering::Relaxed);
+        *room = None;
+        Ok(true)
+    }
+
     /// Bytes available to puts within both the capacity and the disk, less the reserve.
     pub(super) fn room(&self) -> Result<u64, StoreError> {
         Ok(self.bounds(&self.disk.space()?).room())
@@ -187,7 +204,7 @@ impl SegmentStore {
     fn bounds(&self, space: &Space) -> Bounds {
         Bounds {
             // Up to two segments are preallocated.
-            offered: self.capacity.saturating_sub((2 * self.segment_bytes).min(self.capacity / 10)),
+            offered: self.capacity().saturating_sub((2 * self.segment_bytes).min(self.capacity() / 10)),
             used: lock(&self.table).file_bytes(),
             free: space.free,
             reserve: reserve(space.total, self.segment_bytes),
@@ -216,7 +233,7 @@ impl SegmentStore {
 
     /// The target headroom in bytes, on a disk of `total` bytes.
     fn wanted(&self, total: u64) -> u64 {
-        (self.capacity.min(total) / AT_HAND).max(2 * self.segment_bytes)
+        (self.capacity().min(total) / AT_HAND).max(2 * self.segment_bytes)
     }
 
     /// How short space is. The greater the need, the more eagerly compaction works.
@@ -252,7 +269,7 @@ impl SegmentStore {
     /// closed. Space that can soon be freed counts as room.
     #[must_use]
     pub fn full(&self) -> bool {
-        !self.disk.space().is_ok_and(|space| self.will_take(full_below(self.capacity.min(space.total))))
+        !self.disk.space().is_ok_and(|space| self.will_take(full_below(self.capacity().min(space.total))))
     }
 
     /// Whether a put of `bytes` should wait: the last put found no room, but enough can be freed.
@@ -264,7 +281,7 @@ impl SegmentStore {
 
     /// Whether a tenth of the capacity stays free after a put of `bytes`.
     pub(crate) fn can_spare(&self, bytes: u64) -> bool {
-        self.disk.space().is_ok_and(|space| self.will_take(bytes + self.capacity.min(space.total) / 10))
+        self.disk.space().is_ok_and(|space| self.will_take(bytes + self.capacity().min(space.total) / 10))
     }
 
     /// Whether a put of `bytes` fits, now or after freeing reclaimable space.

@@ -63,9 +63,11 @@ impl ClubLife {
     pub(super) async fn give(&mut self, at: usize, capacity: u64) -> anyhow::Result<()> {
         let machine = self.friends[at].machine;
         self.friends[at].capacity = capacity;
-        self.desk.cluster.stop(machine).await;
-        self.desk.cluster.offer(machine, capacity);
-        self.desk.cluster.start(machine).await?;
+        if !self.desk.cluster.offer_while_running(machine, capacity).await {
+            self.desk.cluster.stop(machine).await;
+            self.desk.cluster.offer(machine, capacity);
+            self.desk.cluster.start(machine).await?;
+        }
         self.settle().await;
         Ok(())
     }
@@ -239,13 +241,16 @@ impl ClubLife {
                 unwarned.push(format!("{name}:"));
             }
         }
-        for why in self.night().await?.into_iter().filter(|why| unwarned.iter().any(|name| why.starts_with(name))) {
-            self.fault("an exit stops a backup without a warning", why);
-        }
+        let mut stopped = self.night().await?;
         self.look_after_club().await?;
         self.settle().await;
         let months = self.rng.random_range(1..=4);
         self.pass_days(months * MONTH).await;
+        // In an overfull club, the smaller shares may bite only once repair has put all pieces in their places.
+        stopped.extend(self.night().await?);
+        for why in stopped.into_iter().filter(|why| unwarned.iter().any(|name| why.starts_with(name))) {
+            self.fault("an exit stops a backup without a warning", why);
+        }
         Ok(())
     }
 }

@@ -63,7 +63,7 @@ impl ClubLife {
         Ok(self.survey().await?.foresee(changes))
     }
 
-    async fn survey(&mut self) -> anyhow::Result<Club> {
+    pub(super) async fn survey(&mut self) -> anyhow::Result<Club> {
         self.seat(self.host());
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;

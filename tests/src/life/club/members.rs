@@ -125,7 +125,12 @@ impl ClubLife {
             self.add_file(at, NOTE)?;
             for remedies in 0.. {
                 let Some(why) = self.back_up(at).await? else { break };
-                stopped.extend((remedies == 0).then(|| why.clone()));
+                if remedies == 0 {
+                    tracing::info!(self.step, why);
+                    stopped.push(why.clone());
+                    // The log then has the books that the refusal went by.
+                    self.survey().await?;
+                }
                 let problems = field(&self.status(at).await?, "problems");
                 let has = |kind: &str| problems.as_array().into_iter().flatten().any(|it| it["kind"] == kind);
                 // The remedy is to switch the machine on, which ends an absence.

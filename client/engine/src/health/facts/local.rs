@@ -19,6 +19,8 @@ pub struct LocalFacts {
     pub journal: Option<Journal>,
     /// What the agent waits for.
     pub hold: Option<Hold>,
+    /// The agent is at work on this vault.
+    pub is_working: bool,
     /// The agent cannot write its own files.
     pub is_disk_full: bool,
     /// The cluster was to be asked, with a key that is at hand.

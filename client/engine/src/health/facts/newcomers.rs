@@ -6,15 +6,24 @@ use serde::Serialize;
 use crate::human;
 use crate::session::Session;
 
+/// Most machines in one sentence.
+const NAMED: usize = 5;
+
 /// A machine that this device has first seen within the last 30 days.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Newcomer {
     pub(crate) name: String,
+    /// For the page: its name and whose it is.
+    #[serde(skip)]
+    pub(crate) plain_name: String,
     pub(crate) id: String,
     /// The machine that has invited it; `None` if the cluster's key has.
     pub(crate) admitted_by: Option<String>,
     pub(crate) seen_ms: u64,
     pub(crate) vetted: bool,
+    /// It runs on this computer.
+    #[serde(skip)]
+    pub(crate) is_here: bool,
 }
 
 impl Newcomer {
@@ -26,19 +35,26 @@ impl Newcomer {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));
         lately.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
+        let own = table.owner(&session.vault_id()).map(|owner| owner.zone.as_str());
+        let here = session.folder().node_here();
         let name = |node| table.name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(lately.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
+            plain_name: match (table.name(&record.node()), record.cert.zone()) {
+                (Some(name), owner) if Some(owner) == own => human::name(format!("your machine {name}").as_bytes()),
+                (Some(name), owner) if name != owner => human::name(format!("{owner}'s machine {name}").as_bytes()),
+                (_, owner) => human::name(format!("{owner}'s machine").as_bytes()),
+            },
             id: record.node().short(),
             admitted_by: record.cert.mandate().map(|mandate| name(mandate.node())),
             seen_ms,
             vetted: members.is_vetted(&record.node()),
+            is_here: Some(record.node()) == here,
         }))
     }
 
     /// The first few, as a part of a sentence.
     pub(crate) fn names(all: &[&Self]) -> String {
-        const NAMED: usize = 5;
         let one = |it: &&Self| {
             let by = it.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
             format!("{} ({}) on {}, admitted by {by}", human::name(it.name.as_bytes()), it.id, human::date(it.seen_ms))
@@ -46,6 +62,12 @@ impl Newcomer {
         let mut named = Vec::from_iter(all.iter().take(NAMED).map(one));
         named.extend((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)));
         named.join("; ")
+    }
+
+    /// The same for the page.
+    pub(crate) fn plain_names(all: &[&Self]) -> String {
+        let named = all.iter().take(NAMED).map(|it| it.plain_name.clone());
+        Vec::from_iter(named.chain((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)))).join(", ")
     }
 
     /// What to do about them.

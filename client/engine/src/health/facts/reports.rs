@@ -10,7 +10,7 @@ use potluck_proto::planner::{Odds, Planner, Room};
 use potluck_proto::ring::Ring;
 use potluck_proto::shares::Shares;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::verdict::{Member, MissingQuorum, Overview, State, Verdict};
+use potluck_proto::verdict::{Member, MemberVerdict, MissingQuorum, Overview, State, Verdict};
 use potluck_proto::wire::StatusReply;
 
 use crate::cluster::NodeStatus;
@@ -37,14 +37,19 @@ pub struct Reports {
     pub inviters: Vec<NodeId>,
     /// What the members give and take.
     pub shares: Shares,
+    /// The weakest scheme of the vault's data, as far as this device knows it.
+    pub(in crate::health) weakest: Scheme,
     /// The verdict on the asking vault by itself.
     pub(super) own: Option<Verdict>,
+    /// The asking member's verdict in its parts.
+    pub(super) worded: Option<MemberVerdict>,
     /// Too few machines answer for the asking vault to save a backup.
     #[doc(hidden)]
     pub missing_quorum: Option<MissingQuorum>,
     pub(crate) room: Room,
     pub(super) club: Club,
     labels: BTreeMap<NodeId, String>,
+    plain_labels: BTreeMap<NodeId, String>,
 }
 
 impl Reports {
@@ -77,10 +82,13 @@ impl Reports {
             scheme,
             few_zones,
             odds,
+            weakest: scheme,
             own: None,
+            worded: None,
             missing_quorum: None,
             room,
             club,
+            plain_labels: table.labels().into_keys().map(|node| (node, table.plain_label(&node))).collect(),
             labels: table.labels(),
         }
     }
@@ -96,10 +104,13 @@ impl Reports {
             shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
         reports.own =
             Overview::for_owner(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id());
+        reports.worded =
+            Some(MemberVerdict::of(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id()));
         let replicas = view.ring.head_replicas(&session.vault_id());
         reports.missing_quorum =
             MissingQuorum::among(&replicas, |replica| reports.replies().any(|(node, _)| node == *replica));
-        let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), session.weakest_known());
+        reports.weakest = session.weakest_known();
+        let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), reports.weakest);
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
         reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(older.rebuild_ms);
@@ -129,6 +140,11 @@ impl Reports {
     /// What a sentence calls a node.
     pub fn label(&self, node: NodeId) -> String {
         self.labels.get(&node).cloned().unwrap_or_else(|| node.short())
+    }
+
+    /// What the page calls it.
+    pub(in crate::health) fn plain_label(&self, node: NodeId) -> String {
+        self.plain_labels.get(&node).map_or("a machine", String::as_str).into()
     }
 
     /// About how many bytes of files the nodes can still take.

@@ -1,12 +1,14 @@
 //! Whether this computer's files reach the vault.
 
-use super::{ProblemList, overdue};
+use super::{ProblemList, days, overdue};
 use crate::health::facts::{ScheduledBackup, Status};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
-use crate::health::problem::{Remedy, Witness};
+use crate::health::problem::Witness;
 use crate::human;
+use crate::message::Remedy;
 use crate::nightly::{Cause, HOUR_MS, Outcome};
 use crate::vault::gaps::{GapKind, Gaps};
+use crate::volume::conflicts::NotedConflict;
 
 /// Most paths that a problem names.
 const NAMED: usize = 5;
@@ -32,6 +34,8 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
     for job in facts.scheduled.iter().chain(is_unrecorded.then_some(&nightly)) {
         if job.is_revoked {
             list.add(ProblemKind::Failed, "the nightly backup cannot run, as its device is revoked")
+                .plainly("The nightly backup cannot run, as this computer was shut out.")
+                .then("Set it up again with your 24 words.")
                 .advise("If this computer is to back up no more, 'potluck join --no-folders' ends that backup.")
                 .offer(Remedy::SetUp);
             continue;
@@ -43,11 +47,14 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
         if let Some(timer) = &job.dead_timer {
             list.add(ProblemKind::Timer, format!("{timer} does not run, so no backup will start"))
                 .about(timer)
-                .advise(format!("Start it with 'systemctl --user enable --now {timer}'."));
+                .advise(format!("Start it with 'systemctl --user enable --now {}'.", human::shell_word(timer)));
         }
     }
     if facts.local.is_disk_full {
-        list.add(ProblemKind::Failed, "the disk of this machine is full or read-only").advise("Make room on it.");
+        list.add(ProblemKind::Failed, "the disk of this machine is full or read-only")
+            .plainly("This computer's disk is full or read-only.")
+            .then("Make room on it.")
+            .advise("Make room on it.");
     }
     for (path, held) in &facts.local.lost_decisions {
         let name = human::path(path);
@@ -99,7 +106,14 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
             None => cause.or(bad_runs().next().map(|run| run.outcome.text())).unwrap_or("None has begun.").into(),
         };
         let kind = if has_failed { ProblemKind::Failing } else { ProblemKind::Overdue };
-        list.add(kind, format!("no backup by {name} has succeeded for {age}"))
+        let problem = list.add(kind, format!("no backup by {name} has succeeded for {age}"));
+        if facts.local.is_working && job.is_nightly {
+            problem.then("A backup runs now. Leave this computer on until it has ended.");
+        } else if let Some(hold) = facts.local.hold.filter(|_| job.is_nightly) {
+            problem.then(format!("Potluck waits for {}.", hold.text()));
+        }
+        problem
+            .plainly(format!("No backup has succeeded for {}.", days(facts.now_ms.saturating_sub(due_ms))))
             .about(&name)
             .since(due_ms + OVERDUE_MS)
             .discreetly(format!("No backup has succeeded for {age}. {why}"))
@@ -133,7 +147,11 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
             _ if kind == ProblemKind::Rotten => "Put the sound version back, and have the disk checked.".into(),
             _ => "You can mend each gap, or accept it.".into(),
         };
-        list.add(kind, format!("this computer's last backup has a gap: {text}"))
+        let problem = list.add(kind, format!("this computer's last backup has a gap: {text}"));
+        if kind == ProblemKind::Full {
+            problem.then(facts.plain_ways_to_room());
+        }
+        problem
             .event(journal.and_then(|it| it.grown_ms.get(&cause).copied()).unwrap_or(0))
             .advise(advice)
             .offer(Remedy::ReviewGaps);
@@ -153,7 +171,9 @@ pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
         let Some(text) = remarks.text(|it| it == remark) else { continue };
         let event = facts.local.journal.as_ref().and_then(|it| it.remarked_ms.get(&remark).copied());
         let names = remarks.open().filter(|it| it.kind == remark).map(|it| human::name(it.path.as_bytes()));
-        list.add(kind, format!("this computer has {text}: {}", Vec::from_iter(names.take(NAMED)).join(", ")))
+        let names = Vec::from_iter(names.take(NAMED)).join(", ");
+        list.add(kind, format!("this computer has {text}: {names}"))
+            .plainly(format!("This computer has {text}: {names}."))
             .event(event.unwrap_or(0))
             .advise(advice)
             .discreetly(format!("This computer has {text}."));
@@ -167,6 +187,7 @@ pub(super) fn mounts(facts: &Status, list: &mut ProblemList<'_>) {
             ProblemKind::Mount,
             format!("{name} is left out, as it is a mounted cloud or an open encrypted folder"),
         )
+        .plainly(format!("{name} is left out, as it is a mounted cloud or an open encrypted folder."))
         .about(path)
         .advise("'potluck gaps --keep PATH' backs it up too, and 'potluck gaps --accept PATH' ends this note.")
         .discreetly("A mounted cloud or an open encrypted folder is left out. 'potluck status' names it.");
@@ -180,5 +201,17 @@ pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.is_gateway_down {
         list.add(ProblemKind::Gateway, "this computer's gateway is down, so the programs that use it store nothing")
             .advise("Repeat its 'potluck serve' with all its flags: that starts it, or says why not.");
+    }
+}
+
+pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
+    for NotedConflict { path, copy, found_ms, .. } in &facts.conflicts {
+        list.add(ProblemKind::Conflict, format!("two computers changed {path}, and one version is kept as {copy}"))
+            .plainly(format!("Two computers changed {path}. One of the versions is kept as {copy}."))
+            .about(copy)
+            .since(*found_ms)
+            .event(*found_ms)
+            .advise("Compare the two files, and then remove or rename that copy.")
+            .discreetly("Two computers changed the same file in a mount, and both versions are kept.");
     }
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use potluck_proto::short::Reason;
 
-use super::ProblemList;
+use super::{ProblemList, days};
 use crate::health::facts::Status;
-use crate::health::facts::outlook::{SchemeOffer, StolenMachine};
+use crate::health::facts::outlook::{DhtChoice, SchemeOffer, StolenMachine};
 use crate::health::facts::room_loss::RoomLossCause;
 use crate::health::policy::ProblemKind;
-use crate::health::problem::Remedy;
 use crate::human;
+use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
 /// After so long an absence, a person is asked whether the machine is gone for good. The second time applies while too
@@ -39,11 +39,14 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
         let advice = outlook.safer.iter().map(terms).chain(outlook.needed_disks.map(|disks| disks.to_string()));
         let odds = facts.reports.as_ref().map(|reports| human::chance(reports.odds.yearly_loss));
         let odds = odds.map(|odds| format!("The chance of a loss within a year is now {odds}."));
-        list.add(ProblemKind::Scheme, "the club's data could survive more losses, but that would cost room")
-            .advise(Vec::from_iter(odds.into_iter().chain(advice)).join(" "))
-            .offer(
-                outlook.safer.as_ref().map_or(Remedy::ReviewSchemes, |it| Remedy::ChooseScheme { scheme: it.scheme }),
-            );
+        let problem =
+            list.add(ProblemKind::Scheme, "the club's data could survive more losses, but that would cost room");
+        problem.advise(Vec::from_iter(odds.into_iter().chain(advice)).join(" ")).offer(
+            outlook.safer.as_ref().map_or(Remedy::ReviewSchemes, |it| Remedy::ChooseScheme { scheme: it.scheme }),
+        );
+        if outlook.governs {
+            problem.then("That would cost room, so it is your choice.");
+        }
     }
     let mut short = facts.reports.iter().flat_map(|reports| &reports.overview.stripes.short);
     if let Some(short) = short.find(|short| short.reason() == Reason::TooFewNodes) {
@@ -55,6 +58,7 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     }
     for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
         list.add(ProblemKind::NodeDisk, format!("your machine {} cannot write to its disk", disk.label))
+            .plainly(format!("Your machine {} cannot write to its disk.", disk.name))
             .about(&disk.label)
             .advise(
                 "The disk may be failing, or other files have filled it. Check its cable and its free space, and \
@@ -64,8 +68,30 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     for disk in &outlook.small_disks {
         let holds = human::size(disk.holds_bytes);
         list.add(ProblemKind::NodeSpace, format!("the disk of your machine {} has room for only {holds}", disk.label))
+            .plainly(format!("The disk of your machine {} has room for only {holds}, less than you offer.", disk.name))
             .about(&disk.label)
             .advise("That is less than you offer, and only so much counts. Remove other files there, or offer less.");
+    }
+    for DhtChoice { label, name, publishes } in &outlook.dht_choices {
+        let (text, plain) = match publishes {
+            true => (
+                format!("your machine {label} publishes its address on BitTorrent's DHT, by the founder's choice"),
+                format!(
+                    "Your machine {name} publishes your home's address in a public directory, by the founder's choice."
+                ),
+            ),
+            false => (
+                format!("the club looks for its machines on BitTorrent's DHT, and your machine {label} is not there"),
+                format!(
+                    "Your club looks for its machines in a public directory, and your machine {name} is not in it."
+                ),
+            ),
+        };
+        list.add(ProblemKind::Dht, text)
+            .plainly(plain)
+            .about(label)
+            .advise("On that machine, --dht publishes its address, and --dht=off keeps it private.")
+            .offer(Remedy::ChooseDht);
     }
     if outlook.lacks_inviter {
         list.add(ProblemKind::Inviter, "no machine of the club can invite")
@@ -80,11 +106,17 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 pub(super) fn thefts(facts: &Status, list: &mut ProblemList<'_>) {
-    for StolenMachine { node, label } in &facts.outlook.stolen {
-        list.add(ProblemKind::Stolen, format!("the machine {label} is reported stolen, and is still in the club"))
+    let next = match facts.outlook.governs {
+        true => "Ask its owner whether that is true. Then shut it out, with the paper that has the club's key.",
+        false => "The founder's page shows this too. If it stays, remind the founder to shut it out.",
+    };
+    for StolenMachine { node, label, name } in &facts.outlook.stolen {
+        list.add(ProblemKind::Stolen, format!("the machine {label} is reported stolen, and is not shut out yet"))
+            .plainly(format!("The machine {name} is reported stolen. Until it is shut out, the thief can use it in the club."))
+            .then(next)
             .about(label)
             .advise(
-                "Ask its owner whether that is true. The club relies on it until it is evicted, which needs the club's \
+                "Ask its owner whether that is true. The club relies on it whenever it runs. Evicting it needs the club's \
                  key. The owner stays a member, and keeps all backups.",
             )
             .offer(Remedy::EvictMachine { node: *node });
@@ -107,7 +139,12 @@ pub(super) fn absences(facts: &Status, list: &mut ProblemList<'_>) {
             true => format!("the machine {} has been off for {time}", machine.label),
             false => format!("the machine {} is off, and too few are on for backups", machine.label),
         };
+        let plain = match machine.away_ms >= least_ms {
+            true => format!("The machine {} has been off for {}.", machine.name, days(machine.away_ms)),
+            false => format!("The machine {} is off, and too few are on for backups.", machine.name),
+        };
         list.add(ProblemKind::Absent, text)
+            .plainly(plain)
             .about(&machine.label)
             .advise("Ask its owner whether it is gone for good. If it will come back, do nothing.")
             .offer(Remedy::RetireMachine { node: machine.node });
@@ -125,13 +162,20 @@ pub(super) fn room_loss(facts: &Status, list: &mut ProblemList<'_>) {
             let machines = human::count(scheme.m() as u64, "machine");
             format!("The club's scheme has changed from {before} to {scheme}, which survives the loss of {machines}.")
         }
-        RoomLossCause::Disks => "A machine has gone, or gives less space.".into(),
+        RoomLossCause::OwnOffer => "One of your machines has gone, or gives less space.".into(),
+        RoomLossCause::Disks => "Another member's machine has gone, or gives less space.".into(),
         RoomLossCause::Service => {
             "Your machine has been off more than the others, is full, or has failed checks.".into()
         }
     };
-    let text = format!("your share holds {} of files instead of {}", human::size(loss.now), human::size(loss.before));
-    list.add(ProblemKind::LessRoom, text)
+    let [now, before] = [loss.now, loss.before].map(human::size);
+    let plain_why = match loss.cause {
+        RoomLossCause::Scheme(_) => "The club keeps more spare copies now.",
+        _ => &why,
+    };
+    list.add(ProblemKind::LessRoom, format!("your share holds {now} of files instead of {before}"))
+        .plainly(format!("The room that you can count on has fallen from {before} to {now}."))
+        .then(format!("{plain_why} All that is stored stays."))
         .since(loss.since_ms)
         .event(loss.since_ms)
         .advise(format!("{why} All that is stored stays."));
@@ -145,12 +189,21 @@ pub(super) fn members(facts: &Status, list: &mut ProblemList<'_>) {
     }
     for member in &facts.outlook.departed {
         let taken = human::size(member.taken_bytes);
-        list.add(ProblemKind::Departed, format!("{:?} gives no space any more, and takes {taken}", member.name))
+        let name = human::name(member.name.as_bytes());
+        let problem =
+            list.add(ProblemKind::Departed, format!("{:?} gives no space any more, and takes {taken}", member.name));
+        problem
+            .plainly(format!("{name} gives no space any more, and {name}'s backups still take {taken} on the disks."))
             .about(&member.name)
             .advise(
                 "Ask that member first: if only its machine has died, it needs an invitation. If it has left for good, \
                  its backups can be deleted after 90 more days.",
             )
             .offer(Remedy::EndVault { vault: member.vault });
+        if facts.outlook.governs {
+            problem
+                .then("Ask first: a member whose machine has died only needs a new invitation.")
+                .labelled(format!("Delete {name}'s backups"));
+        }
     }
 }

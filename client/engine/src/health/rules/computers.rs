@@ -2,12 +2,12 @@
 
 use super::backups::run;
 use super::upkeep::add_losses;
-use super::{ProblemList, overdue};
+use super::{ProblemList, days, overdue};
 use crate::computers::Consent;
 use crate::health::facts::{BY_HAND_MS, Status};
 use crate::health::policy::{OVERDUE_MS, ProblemKind};
-use crate::health::problem::Remedy;
 use crate::human;
+use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
 const LATE: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
@@ -23,6 +23,8 @@ pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
     if let Some(loss) = &recovery.plan.unasked_loss {
         let files = human::count(loss.files, "file");
         list.add(ProblemKind::Recovered, format!("{host:?} had lost {files} before the backup that came back"))
+            .plainly(format!("{} had lost {files} before the backup that came back.", human::name(host.as_bytes())))
+            .then("If that was not on purpose, an earlier backup has them.")
             .about(host)
             .since(ended_ms)
             .advise("If that was not on purpose, an earlier backup has them.")
@@ -32,6 +34,8 @@ pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
         let files = human::count(recovery.late_conflicts, "file");
         list.add(ProblemKind::Recovered, format!("the last backup of {host:?} has another version of {files}"))
             .since(ended_ms)
+            .plainly(format!("The old computer's last backup has another version of {files}."))
+            .then("Nothing was overwritten: those versions are put aside.")
             .event(recovery.late_conflicts)
             .advise("Nothing was overwritten: 'potluck recover --yes' names the folder with those versions.");
     }
@@ -41,32 +45,43 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
     let local = &facts.local;
     if local.is_recovering() {
         list.add(ProblemKind::Unsaved, "your files are still coming back")
+            .plainly("Your files are still coming back.")
+            .then("Backups begin after that.")
             .advise("Backups begin after that.")
             .offer(Remedy::Recover);
     }
     if local.waits_for_first_friend {
         list.add(ProblemKind::Unsaved, "your backups wait for the first friend, as you have chosen")
+            .plainly("Your backups wait for the first friend, as you have chosen.")
+            .then("They begin by themselves once a friend has joined.")
             .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
             .offer(Remedy::Invite);
     }
     if local.recovery.as_ref().is_some_and(|it| it.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
+            .plainly("Your old computer has not made its last backup yet.")
+            .then("Switch it on, and press “Back up now” there.")
             .advise("Switch it on, and run 'potluck agent now' there.")
             .by_absence(true)
             .offer(Remedy::Recover);
     } else if local.recovery.as_ref().is_some_and(|it| it.provisional_ms.is_some()) {
         list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
+            .plainly("The lost computer may have a newer backup than the one that came back.")
+            .then("Its files follow once enough machines are on.")
             .advise("Its files follow once enough machines are on.")
             .by_absence(true)
             .offer(Remedy::Recover);
     }
     if local.is_shutting_out {
         list.add(ProblemKind::Recovery, "shutting the lost computer out is not finished")
+            .plainly("The lost computer is not shut out yet.")
+            .then("Potluck keeps trying. If this stays, shut it out under Settings.")
             .advise("If 'potluck agent log' says that it needs your words, run 'potluck device revoke NAME'.")
             .offer(Remedy::RunAgent);
     }
     if let Some(twin) = local.lineage.twin(facts.now_ms) {
         list.add(ProblemKind::Twin, format!("another computer, {:?}, backs up with this one's key", twin.host))
+            .plainly(format!("Another computer, {}, uses this one's key.", human::name(twin.host.as_bytes())))
             .about(&twin.host)
             .since(twin.since_ms)
             .advise("That happens when a home folder is copied, and it mixes the backups of both.")
@@ -86,8 +101,10 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
             Some(_) => format!("the last nightly backup of {name:?} was {age} ago"),
             None => format!("the vault has no backup by {name:?}, set up {age} ago"),
         };
+        let time = days(facts.true_ms().saturating_sub(last_ms));
         if !computer.is_this {
             list.add(ProblemKind::Stopped, text)
+                .plainly(format!("Your computer {} has made no backup for {time}.", human::name(name.as_bytes())))
                 .about(name)
                 .since(last_ms + OVERDUE_MS)
                 .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
@@ -97,7 +114,11 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
             && !facts.local.waits_for_first_friend
         {
             // The runs seem to succeed, but the vault is the better witness.
-            list.add(ProblemKind::Stopped, text).since(last_ms + OVERDUE_MS).offer(run(job));
+            list.add(ProblemKind::Stopped, text)
+                .plainly(format!("The club has got no backup from this computer for {time}."))
+                .then("Back up now, and look whether that ends well.")
+                .since(last_ms + OVERDUE_MS)
+                .offer(run(job));
         }
     }
     let active = || facts.computers.iter().filter(|it| it.is_active());
@@ -128,8 +149,16 @@ pub(super) fn unsaved(facts: &Status, list: &mut ProblemList<'_>) {
         Some(_) => return,
     };
     let problem = list.add(ProblemKind::Unsaved, text);
+    if computer.backed_up_ms.is_none() {
+        problem.plainly("This computer has no backup yet.");
+    }
     match job {
+        Some(job) if job.is_nightly && facts.local.is_working => problem
+            .then("Its first backup is under way.")
+            .advise("Its first backup has not finished. It runs now: let it work.")
+            .discreetly("This computer's first backup has not finished."),
         Some(job) => problem
+            .then("Its first backup has not finished.")
             .advise("Its first backup has not finished. If that runs now, let it work.")
             .discreetly("This computer's first backup has not finished.")
             .offer(run(job)),

@@ -3,8 +3,8 @@
 use super::{ProblemList, overdue};
 use crate::health::facts::{Newcomer, Status};
 use crate::health::policy::ProblemKind;
-use crate::health::problem::Remedy;
 use crate::human;
+use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
 /// The time between two tests of the paper.
@@ -33,6 +33,8 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             None => "Plug its disk in for a while.",
         };
         list.add(ProblemKind::Copy, "a copy of your backups has not been updated for a month")
+            .plainly(format!("The copy in {} has not been updated for a month.", human::path(folder)))
+            .then(if copy.failure.is_some() { "The last try has failed." } else { advice })
             .about(human::path(folder))
             .advise(advice);
     }
@@ -65,14 +67,31 @@ pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
         if let Some(last_ms) = member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.true_ms()).is_some()) {
             let name = human::name(member.name.as_bytes());
             list.add(ProblemKind::Friend, format!("no backup has been made for more than three days by: {name}"))
+                .plainly(format!("{name} has made no backup for more than three days."))
                 .about(name)
                 .event(last_ms)
                 .advise("They have asked that you are told.");
         }
     }
-    let joined = Vec::from_iter(facts.newcomers.iter().filter(|it| it.seen_ms + NEWS_MS > facts.now_ms));
+    let is_news = |it: &&Newcomer| it.seen_ms + NEWS_MS > facts.now_ms && !it.is_here;
+    let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
     if let Some(newest) = joined.first() {
+        let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|it| !it.vetted));
+        let asks = facts.outlook.governs && !unconfirmed.is_empty();
+        let plain = match facts.outlook.governs {
+            true if asks => format!("New in the club, and not confirmed yet: {}.", Newcomer::plain_names(&unconfirmed)),
+            true => {
+                format!("All machines that joined in the last week are confirmed: {}.", Newcomer::plain_names(&joined))
+            }
+            false => format!("New in the club: {}.", Newcomer::plain_names(&joined)),
+        };
         list.add(ProblemKind::Joined, format!("new in your cluster: {}", Newcomer::names(&joined)))
+            .plainly(plain)
+            .then(match facts.outlook.governs {
+                true if !asks => "Under Club, you can still remove one.",
+                true => "Under Club, confirm each machine that you know, and remove any other.",
+                false => "If that surprises you, ask the founder.",
+            })
             .since(newest.seen_ms)
             .event(newest.seen_ms)
             .advise(Newcomer::advice(&joined));

@@ -6,8 +6,8 @@ use potluck_proto::verdict::Answer;
 use super::ProblemList;
 use crate::health::facts::{StateFault, Status};
 use crate::health::policy::ProblemKind;
-use crate::health::problem::Remedy;
 use crate::human;
+use crate::message::Remedy;
 
 /// Room is short if it is less than one in so many bytes of the last backup.
 const SHORT_ROOM: u64 = 20;
@@ -26,11 +26,14 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
         let away = Vec::from_iter(quorum.away.iter().map(|node| reports.label(*node))).join(", ");
         let text = format!("no backup can be saved: that needs {} machines, and has {}", quorum.needed, quorum.up);
         let problem = list.add(ProblemKind::Quorum, text);
+        let names = Vec::from_iter(quorum.away.iter().map(|node| reports.plain_label(*node))).join(", ");
+        problem.then(format!("Ask their owners to switch these on: {names}."));
         match quorum.away[..] {
             [node] if quorum.up == 1 => problem
                 .advise(format!(
                     "Have {away} switched on. If it is gone for good, say so on the machine that still runs."
                 ))
+                .then(format!("Have {names} switched on. Go on without it only if it is gone for good."))
                 .offer(Remedy::RetireMachine { node }),
             _ => problem.advise(format!("Ask their owners to switch these on: {away}.")),
         };
@@ -42,7 +45,10 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
         Answer::Careful => ProblemKind::Careful,
         Answer::Unknown => ProblemKind::Unknown,
     };
+    let (reason, advice) = facts.plain_on_stored();
     list.add(kind, stored.text.trim_end_matches('.'))
+        .plainly(reason)
+        .then(advice.map(|advice| advice.text.clone()).unwrap_or_default())
         .advise(stored.advice.unwrap_or_default())
         .by_absence(are_some_away(facts));
 }
@@ -80,7 +86,9 @@ pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
                 let until = human::date(*kept_until_ms);
                 let text =
                     format!("the cluster's operator has ended this vault, and nodes begin to delete it after {until}");
-                list.add(ProblemKind::Ended, text).advise(
+                let problem = list.add(ProblemKind::Ended, text);
+                problem.then(format!("They are deleted after {until}. Talk to the founder, or get your files back."));
+                problem.advise(
                     "Get your files out with 'potluck restore --target FOLDER', or ask the operator to undo this.",
                 )
             }
@@ -105,7 +113,14 @@ pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
         None => return room_only_on_absent_machines(facts, list),
     };
     let advice = facts.ways_to_room();
+    let plain = match days {
+        _ if room == 0 => "Your room is used up.".into(),
+        Some(days) => format!("At the present growth, your room is used up in about {}.", human::count(days, "day")),
+        None => format!("Only about {} of your room are left.", human::size(room)),
+    };
     list.add(ProblemKind::Room, text)
+        .plainly(plain)
+        .then(facts.plain_ways_to_room())
         .advise(advice)
         .by_absence(are_some_away(facts) && days.is_none())
         .offer(facts.more_room());
@@ -117,6 +132,8 @@ fn room_only_on_absent_machines(facts: &Status, list: &mut ProblemList<'_>) {
     if !full.is_empty() && takers.len() < narrowed(reports.scheme, takers.len()).degraded_minimum() {
         let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::Room, format!("too few of the machines that are on have room. Full: {names}"))
+            .plainly("Too few of the machines that are on have room.")
+            .then("Have the others switched on, or have the members with the smallest disks give more.")
             .advise("Have the others switched on, or have the members with the smallest disks give more.")
             .by_absence(true);
     }
@@ -132,6 +149,7 @@ pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
     }
     for large in &guard.large_deletions {
         list.add(ProblemKind::Deleted, large.extent())
+            .plainly(format!("Much was deleted from your backups since {}.", human::date(large.since_ms)))
             .since(large.since_ms)
             .event(large.since_ms)
             .advise("If that was not meant, it can still come back.")
@@ -149,6 +167,17 @@ impl Status {
             }
             Some(offer) => Remedy::ChooseScheme { scheme: offer.scheme },
             None => Remedy::ByHand,
+        }
+    }
+
+    /// [`Self::more_room`] in a sentence for the page.
+    pub(super) fn plain_ways_to_room(&self) -> &'static str {
+        match self.more_room() {
+            Remedy::GiveSpace => "Give more space, or keep less.",
+            Remedy::ChooseScheme { .. } if self.outlook.governs => {
+                "Keep less, or let the club keep fewer spare copies."
+            }
+            _ => "Keep less, or ask the members with the smallest disks to give more.",
         }
     }
 

@@ -7,8 +7,8 @@ use crate::computers::LargeLoss;
 use crate::computers::losses::LossNews;
 use crate::health::facts::Status;
 use crate::health::policy::ProblemKind;
-use crate::health::problem::Remedy;
 use crate::human;
+use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 use crate::tasks::housekeeping::WARNING_DAYS;
 
@@ -73,6 +73,10 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             ProblemKind::Adopted,
             format!("the old backups of {:?} will be thinned out from {date}", adoption.name),
         )
+        .plainly(format!(
+            "The old backups of {} will be thinned out from {date}.",
+            human::name(adoption.name.as_bytes())
+        ))
         .about(&adoption.name)
         .since(adoption.found_ms)
         .event(adoption.found_ms)
@@ -91,6 +95,10 @@ pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut P
     let before = losses.iter().find(|it| it.found_ms == found_ms && other.is_none()).and_then(|it| it.before.clone());
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
     list.add(ProblemKind::Shrunk, other.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
+        .plainly(format!(
+            "Many files have disappeared from {}: {text}.",
+            other.map_or("this computer".into(), |name| human::name(name.as_bytes()))
+        ))
         .about(other.unwrap_or_default())
         .since(found_ms)
         .event(if (reminder_ms..reminder_ms.saturating_add(DAY_MS)).contains(&now_ms) { reminder_ms } else { found_ms })

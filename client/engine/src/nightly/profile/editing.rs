@@ -1,13 +1,13 @@
 //! Changes a vault's nightly profile. A key keeps its place and its spelling, and all comments stay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use potluck_proto::durable;
 use potluck_proto::text::toml::set;
 use toml::{Table, Value};
 
-use super::{Profile, ProfileError, Section};
+use super::{Profile, ProfileError, Section, items};
 use crate::human;
 use crate::nightly::{StepId, StepKind};
 use crate::session::VaultFolder;
@@ -37,7 +37,29 @@ impl Profile {
         Ok(Section::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
     }
 
-    /// A list of paths in that section.
+    /// Whether it lacks such a section, as with several backups. Only a person changes those.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_changed_by_hand(&self) -> bool {
+        self.backup().is_err()
+    }
+
+    /// The folders of all its backups.
+    #[doc(hidden)]
+    pub fn folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
+        if !self.is_changed_by_hand() {
+            return self.paths("paths");
+        }
+        let mut folders = Vec::new();
+        for section in self.sections()?.iter().filter(|section| section.step.kind == StepKind::Backup) {
+            folders.extend(section.all("paths", Section::path)?);
+        }
+        let mut seen = BTreeSet::new();
+        folders.retain(|folder| seen.insert(folder.clone()));
+        Ok(folders)
+    }
+
+    /// A list of paths in the single backup's section.
     pub fn paths(&self, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
         self.backup()?.all(key, Section::path)
     }
@@ -64,6 +86,11 @@ impl Profile {
 
     /// Sets an option that all commands have. An empty text removes it.
     pub fn set_option(&mut self, key: &str, text: &str) -> Result<(), ProfileError> {
+        // With several backups, only a key above the sections can be set, and no section may have it too.
+        let mut sections = self.table.values().flat_map(|value| items(Some(value))).filter_map(Value::as_table);
+        if sections.any(|section| section.contains_key(key)) {
+            self.backup()?;
+        }
         let step = self.written(Some(BACKUP), key).map(|_| BACKUP);
         if text.is_empty() { self.remove(step, key) } else { self.set(step, key, &text.into()) }
     }
@@ -82,6 +109,9 @@ impl Profile {
                 let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
                 (below != Path::new("")).then(|| folder.join(below))
             }));
+        }
+        if inside.is_empty() {
+            return Ok(());
         }
         inside.sort();
         inside.dedup_by(|inner, outer| inner.starts_with(outer));
@@ -154,5 +184,16 @@ mod tests {
         profile.set_option("limit-upload", "").unwrap();
         let new = "# mine\nPaths = ['~/a', '/c']\n[Backup]\n--exclude_path = ['/b', '/c'] # private\n";
         assert_eq!(profile.text.replace('"', "'"), new);
+    }
+
+    #[test]
+    fn several_backups_tell_their_folders_but_take_no_change() {
+        let text =
+            "[[backup]]\npaths = ['/a', '/b']\n[[backup]]\npaths = ['/b', '/c']\nlimit-upload = '1MB'\n[check]\n";
+        let mut profile = Profile::parse(Path::new("p"), text).unwrap();
+        assert_eq!(profile.folders().unwrap(), ["/a", "/b", "/c"].map(PathBuf::from));
+        assert!(profile.set_paths("paths", &["/a".into()]).is_err());
+        assert!(profile.set_option("limit-upload", "2MB").is_err());
+        assert_eq!(profile.text, text);
     }
 }

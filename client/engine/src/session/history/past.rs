@@ -106,7 +106,7 @@ impl Past {
         let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_swept);
         let state = self.session.recalled(heads, if is_swept { Source::Cluster } else { self.source.clone() }).await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
-        Ok(State { committed_ms, freshness, ..state })
+        Ok(State { committed_ms, freshness, is_recalled: false, ..state })
     }
 
     /// The states of these moments, in their order. Those that cannot be read are left out.
@@ -117,10 +117,17 @@ impl Past {
 
     /// The versions of the present files, oldest first. No two in a row are the same.
     pub async fn versions(&self) -> Vec<State> {
-        let kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept);
-        let mut states = self.states(kept.collect()).await;
+        self.readable_versions().await.0
+    }
+
+    /// The same, with the number of commits that cannot be read.
+    pub(crate) async fn readable_versions(&self) -> (Vec<State>, usize) {
+        let kept = Vec::from_iter(self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept));
+        let commits = kept.len();
+        let mut states = self.states(kept).await;
+        let unread = commits - states.len();
         states.dedup_by_key(|state| state.root.as_ref().map(|root| root.id));
-        states
+        (states, unread)
     }
 
     /// The complete snapshots that only the history lists, and that the vault's delay still keeps. The oldest comes

@@ -72,6 +72,10 @@ pub struct State {
     pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
     /// Where its readers get tree nodes.
     pub(in crate::session) source: Source,
+    /// See [`State::is_recalled`].
+    pub(in crate::session) is_recalled: bool,
+    /// The heads that the cluster has shown for it. A state from the past, or one that was rolled back, has none.
+    pub(in crate::session) newest_heads: Arc<[SignedHead]>,
 }
 
 impl State {
@@ -209,8 +213,11 @@ impl Session {
         {
             return Err(SessionError::NoQuorum(stale.clone()));
         }
-        let state = self.state_of(heads).await?;
-        self.keep_heads(heads);
+        let mut state = self.state_of(heads).await?;
+        if heads.rollback.is_none() {
+            state.newest_heads = heads.heads.clone().into();
+        }
+        self.keep_first_heads(&state);
         // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
         if heads.stale.is_none()
             && let Err(error) = self.remember(heads)
@@ -287,6 +294,8 @@ impl Session {
         // Without a quorum, an older answer is expected and is not a rollback.
         let rollback = heads.rollback.clone().filter(|_| heads.stale.is_none());
         let state = State {
+            is_recalled: false,
+            newest_heads: Arc::default(),
             files: joined.files.as_ref().map_or(0, |root| root.count),
             bytes: joined.files.as_ref().map_or(0, |root| root.size),
             root: joined.files,

@@ -40,7 +40,7 @@ pub struct Choices {
 /// A path that was erased from the backups, and what that has changed in the nightly profile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedPath {
-    pub(crate) path: String,
+    pub path: String,
     /// The lineage of the newest backup that had it; `None` until that is rewritten.
     pub(crate) backup: Option<String>,
     /// The folders that have left `paths`.

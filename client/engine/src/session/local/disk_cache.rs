@@ -61,6 +61,8 @@ struct Queued {
 
 enum Write {
     Plains(Vec<(Pages, Bytes)>, Route),
+    /// Only those that the cache lacks.
+    Lacking(Vec<(Pages, Bytes)>, Route),
     /// To another cache on the same disk.
     Other(Box<dyn FnOnce() + Send>),
 }
@@ -86,17 +88,30 @@ impl DiskCache {
 
     /// Queues verified plaintexts, unless the disk is too far behind.
     pub(in crate::session) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+        self.queue_batches(plains, |batch| Write::Plains(batch, route));
+    }
+
+    /// The same for plaintexts that it may have already. An upload that is tried again must not push all else out.
+    pub(in crate::session) fn keep_once(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+        self.queue_batches(plains, |batch| Write::Lacking(batch, route));
+    }
+
+    fn queue_batches(
+        &self,
+        plains: impl IntoIterator<Item = (Pages, Bytes)>,
+        write: impl Fn(Vec<(Pages, Bytes)>) -> Write,
+    ) {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (pages, plain) in plains {
             let cost = plain.len() + QUEUE_COST;
             if bytes > 0 && bytes + cost > BATCH {
-                self.enqueue(Write::Plains(take(&mut batch), route), take(&mut bytes));
+                self.enqueue(write(take(&mut batch)), take(&mut bytes));
             }
             batch.push((pages, plain));
             bytes += cost;
         }
         if bytes > 0 {
-            self.enqueue(Write::Plains(batch, route), bytes);
+            self.enqueue(write(batch), bytes);
         }
     }
 
@@ -216,6 +231,10 @@ fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
     loop {
         let done = match queue.recv_timeout(FIT_INTERVAL) {
             Ok(Queued { write: Write::Plains(plains, route), _share }) => write_batch(files, &buffers, plains, route),
+            Ok(Queued { write: Write::Lacking(mut plains, route), _share }) => {
+                plains.retain(|(pages, _)| !matches!(read(files, pages, &(0..1), Wait::Yes), Ok(Some(_))));
+                if plains.is_empty() { Ok(()) } else { write_batch(files, &buffers, plains, route) }
+            }
             Ok(Queued { write: Write::Other(write), _share }) => {
                 write();
                 continue;

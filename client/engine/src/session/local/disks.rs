@@ -1,11 +1,11 @@
 //! The file with the disks that a computer knows. Without it, a disk is known only at its present mount point.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::home::VaultFolder;
 use super::state_file::StateFile;
-use crate::disks::KnownDisks;
+use crate::disks::{KnownDisks, MountedDisks};
 
 impl StateFile for KnownDisks {
     const NAME: &str = "disks.json";
@@ -15,6 +15,18 @@ impl StateFile for KnownDisks {
 impl VaultFolder {
     pub(crate) fn known_disks(&self) -> KnownDisks {
         self.read_state().unwrap_or_default()
+    }
+
+    /// The places in or around these kept folders that say nothing about their files now: a folder whose disk is
+    /// unplugged or exchanged, and a mount that hangs. It blocks for a minute for each new such mount.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn out_of_reach(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
+        let mounted = MountedDisks::now();
+        let known = self.known_disks();
+        let own = potluck_proto::os::canonical(self.path()).unwrap_or_else(|_| self.path().into());
+        let unplugged = folders.iter().filter(|folder| known.is_on_other_disk(folder, &own, &mounted));
+        unplugged.cloned().chain(mounted.hung(folders)).collect()
     }
 
     pub(crate) fn change_known_disks(&self, change: impl FnOnce(&mut KnownDisks)) -> io::Result<()> {

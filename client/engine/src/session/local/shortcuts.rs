@@ -3,6 +3,7 @@
 //! The file has a line `KEY@HOST:PORT` for each. A wrong line costs one dial, since the node must prove its key.
 
 use potluck_proto::human::Address;
+use potluck_proto::id::NodeId;
 
 use super::home::{HomeError, VaultFolder};
 use crate::cluster::address::NodeAddress;
@@ -12,6 +13,10 @@ const FILE: &str = "shortcuts";
 /// Most lines. The oldest go first, but the own node's goes last.
 const LIMIT: usize = 4;
 
+fn is_here(address: &NodeAddress) -> bool {
+    matches!(address.places(), [Address::Numeric(at)] if at.ip().is_loopback())
+}
+
 impl VaultFolder {
     /// The lines that can be read.
     pub(in crate::session) fn shortcuts(&self) -> Result<Vec<NodeAddress>, HomeError> {
@@ -19,9 +24,13 @@ impl VaultFolder {
         Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).take(LIMIT).collect())
     }
 
+    /// The node that runs on this computer, if a set-up has noted one.
+    pub(crate) fn node_here(&self) -> Option<NodeId> {
+        self.shortcuts().ok()?.into_iter().find(is_here)?.key
+    }
+
     /// Keeps a node's address, which has its key, for this device and its nightly one.
     pub fn keep_shortcut(&self, new: &NodeAddress) -> Result<(), HomeError> {
-        let is_here = |it: &NodeAddress| matches!(it.places(), [Address::Numeric(at)] if at.ip().is_loopback());
         let old = self.shortcuts()?;
         let mut all: Vec<_> = [new].into_iter().chain(old.iter().filter(|old| old.places() != new.places())).collect();
         all.sort_by_key(|it| !is_here(it));

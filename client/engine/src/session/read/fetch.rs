@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::transport::Executor;
 use tokio::time::Instant;
 
 pub(in crate::session) use self::cataloged::Source;
-use self::neighbours::Neighbours;
+use self::neighbours::{Neighbours, Part};
 pub(super) use self::slots::Slot;
 use self::slots::Slots;
 use super::holes::{ZEROS, ZerosId};
@@ -184,6 +184,18 @@ impl Fetcher {
         }
     }
 
+    /// Offers the disk cache chunks that are being stored, each with the id that was computed from it.
+    pub(in crate::session) fn keep_written<'a>(
+        &self,
+        chunks: impl IntoIterator<Item = (&'a ChunkId, &'a Bytes)>,
+        route: Route,
+    ) {
+        if let Some(disk) = self.disk.get() {
+            let keys = &self.openers.keys;
+            disk.keep_once(chunks.into_iter().map(|(id, plain)| (Pages::of_chunk(keys, id), plain.clone())), route);
+        }
+    }
+
     /// The cached plaintext with this hash.
     pub(in crate::session) fn kept(&self, hash: &Digest) -> Option<Bytes> {
         self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
@@ -203,6 +215,7 @@ impl Fetcher {
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let (at, disk) = (*pointer, self.disk.get());
         let fetch = Box::pin(async move {
+            self.neighbours.get().inspect(|neighbours| neighbours.note_whole(at.len.into()));
             let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
@@ -226,7 +239,7 @@ impl Fetcher {
         self.hopeless().get(stripe).filter(|(_, since)| since.elapsed() < HOPELESS).map(|(why, _)| why.clone())
     }
 
-    /// Reads from the cluster, retrying after an outage. Fails at once for a stripe that has just failed.
+    /// Reads from the cluster, retrying after an outage.
     ///
     /// Here and below, `lead` is the number of bytes that the caller goes through before it needs these.
     async fn read(
@@ -236,13 +249,24 @@ impl Fetcher {
         proof: Proof,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
+        let Some(neighbours) = self.neighbours.get() else { return self.read_alone(stripe, range, proof, lead).await };
+        let parts = neighbours.read(stripe, range, lead).await.into_iter().map(async |part| match part {
+            Part::Here(bytes) => Ok(bytes.into()),
+            Part::Lacking(range) => self.read_alone(stripe, range, proof, lead).await,
+        });
+        Ok(Box::pin(try_join_all(Vec::from_iter(parts))).await?.into_iter().collect())
+    }
+
+    /// The same without its neighbours. It fails at once for a stripe that has just failed.
+    async fn read_alone(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        proof: Proof,
+        lead: u64,
+    ) -> Result<StripeBytes, ReadError> {
         if let Some(why) = self.failure_of(&stripe) {
             return Err(why);
-        }
-        if let Some(neighbours) = self.neighbours.get()
-            && let Some(bytes) = neighbours.read(stripe, &range).await
-        {
-            return Ok(bytes.into());
         }
         let mut until = Until::default();
         loop {
@@ -308,6 +332,15 @@ impl Fetcher {
         match (self.in_memory(chunk), self.disk.get()) {
             (None, Some(disk)) => disk.prefetch(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
             (found, _) => found.is_some(),
+        }
+    }
+
+    /// Notes that a program begins a file of `size` bytes with this chunk.
+    pub(super) async fn note_file(&self, size: u64, first: &ChunkRef) {
+        if let Some(neighbours) = self.neighbours.get().filter(|_| size <= neighbours::SMALL)
+            && !self.is_at_hand(first).await
+        {
+            neighbours.note_whole(size);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -61,6 +62,9 @@ impl FileReader {
         let mut parts = Vec::new();
         while at < end {
             let (start, chunk) = self.chunk_at(at).await?;
+            if at == 0 {
+                self.shared().fetcher.note_file(self.size(), &chunk).await;
+            }
             let to = chunk.size.min(end - start);
             parts.push(self.shared().fetcher.part(&chunk, (at - start) as usize..to as usize).await?);
             at = start + to;
@@ -72,6 +76,23 @@ impl FileReader {
     /// The chunk that holds the byte at `offset`, and the offset at which it starts.
     pub(in crate::session) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
         Ok(self.shared().lists.chunk_at(&self.reader, &self.shared().keys, &self.entry.content, offset).await?)
+    }
+
+    /// The stripes that hold the file's chunks and its outermost list of them.
+    pub(crate) async fn stripes(&self) -> Result<BTreeSet<StripeId>, SessionError> {
+        let stripe_of = |chunk: &ChunkRef| chunk.pointer.sealed().ok().map(|at| at.stripe);
+        let mut stripes = match &self.entry.content {
+            Content::Inline(_) => return Ok(BTreeSet::new()),
+            Content::Chunks(_) => BTreeSet::new(),
+            Content::List { list, .. } => BTreeSet::from_iter(stripe_of(list)),
+        };
+        let mut at = 0;
+        while at < self.size() {
+            let (start, chunk) = self.chunk_at(at).await?;
+            stripes.extend(stripe_of(&chunk));
+            at = (start + chunk.size).max(at + 1);
+        }
+        Ok(stripes)
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
@@ -113,7 +134,7 @@ impl Reader {
 
 /// Chunks of one stripe with less than a block between them.
 struct Group {
-    stripe: potluck_proto::id::StripeId,
+    stripe: StripeId,
     start: u64,
     end: u64,
     plain: usize,

@@ -70,7 +70,8 @@ impl Reader {
         })
     }
 
-    fn survey_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, (u128, Survey)> {
+    /// Surveys one part, and gives its fingerprint too.
+    pub(in crate::session) fn survey_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, (u128, Survey)> {
         Box::pin(async move {
             tokio::task::consume_budget().await;
             let (fetcher, mark, place) = (&self.shared.fetcher, mark_node(&part), part.pointer.sealed().ok());

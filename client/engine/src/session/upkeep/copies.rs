@@ -186,7 +186,7 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
         target => target?,
     };
     if !accepts_loss && !last.heads.is_empty() && given_up(&heads) > given_up(&last.heads) {
-        return Err(CopyError::GivenUp(human::path(copy.path())).into());
+        return Err(CopyError::GivenUp(human::shell_word(copy.path())).into());
     }
     done.blocks = stripes.len() as u64;
     let kept = &present & &stripes;
@@ -206,7 +206,8 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
         update.give_back(&kept - &damaged, (&lost_heads, newest_sweep(&heads)), &mut done).await?;
     }
     let lost = match update.fetch(wanted, &footprint, &mut done).await {
-        Err(why) if frees && done.deleted > 0 => return Err(CopyError::after_freeing(&why).into()),
+        Err(UpdateError::Copy(why)) if frees && done.deleted > 0 => return Err(CopyError::Freed(why.cause()).into()),
+        Err(why) if frees && done.deleted > 0 => return Err(CopyError::Freed(why.to_string()).into()),
         lost => lost?,
     };
     (done.lost, done.mended) = (lost.len() as u64, damaged.difference(&lost).count() as u64);

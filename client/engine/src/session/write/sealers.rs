@@ -11,6 +11,8 @@ use potluck_proto::transport::Executor;
 use super::intake::{self, Begun, Intake, Named};
 use crate::session::SessionError;
 use crate::session::local::catalog::chunks::Index;
+use crate::session::local::disk_cache::Route;
+use crate::session::read::fetch::Fetcher;
 use crate::vault::VaultError;
 use crate::vault::content::inline_file;
 use crate::vault::entry::{ChunkRef, Entry};
@@ -56,6 +58,8 @@ pub(super) struct Sealers {
     pub(super) lost: LostStripes,
     /// The zstd level, if it is not the default.
     pub(super) level: OnceLock<i32>,
+    /// Its cache on disk, if it has one, gets each chunk.
+    fetcher: Arc<Fetcher>,
 }
 
 /// A chunk after sealing.
@@ -66,9 +70,9 @@ pub(in crate::session) enum Sealed {
 }
 
 impl Sealers {
-    pub(super) fn new(keys: VaultKeys) -> Self {
+    pub(super) fn new(keys: VaultKeys, fetcher: Arc<Fetcher>) -> Self {
         let (idle, known, index, lost, level) = Default::default();
-        Self { keys, idle, known, index, lost, level }
+        Self { keys, idle, known, index, lost, level, fetcher }
     }
 
     pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
@@ -102,11 +106,19 @@ impl Sealers {
         }
         let (id, length) = (seal::chunk_id(&self.keys, &bytes), bytes.len());
         let chunk = Named { id, plain: bytes.into() };
+        self.cache(std::slice::from_ref(&chunk));
         let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;
         Ok(Prepared::Single(sealed, length))
     }
 
+    /// Lets a mount read what it has written, without the cluster. The bytes of a large file will hardly be read soon.
+    pub(super) fn cache(&self, chunks: &[Named]) {
+        let route = if chunks.len() > 1 { Route::Direct } else { Route::Buffered };
+        self.fetcher.keep_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), route);
+    }
+
     pub(super) fn seal(&self, chunks: Vec<Named>) -> Result<Vec<Sealed>, SealError> {
+        self.cache(&chunks);
         self.with_sealer(|sealer| chunks.into_iter().map(|chunk| self.seal_one(sealer, chunk)).collect())
     }
 

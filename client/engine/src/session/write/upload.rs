@@ -57,8 +57,8 @@ const KNOWN_OF_OLD: usize = 1 << 13;
 const LITTLE: usize = 1 << 20;
 
 /// Up to this many data bytes share a new spine stripe. They take more space there, but a separate stripe costs each
-/// home an extra record and sync.
-const ALONG: usize = 64 << 10;
+/// home an extra record and sync. More would slow a search of the history, which fetches them with each commit.
+const ALONG: usize = 16 << 10;
 
 /// The status of the closed stripes.
 #[derive(Default)]
@@ -196,7 +196,7 @@ impl Upload {
             swept: false,
             doubted: false,
             sealer: Sealer::new(&keys).map_err(VaultError::from)?,
-            sealers: Arc::new(Sealers::new(keys)),
+            sealers: Arc::new(Sealers::new(keys, destination.fetcher.clone())),
             board: Arc::default(),
             budget: Arc::new(Semaphore::new(STRIPES_WITH_HELPERS)),
             turns: Arc::new(Semaphore::new(STRIPES)),
@@ -205,7 +205,7 @@ impl Upload {
             allowance: Allowance::Unknown,
             has_grace: false,
             beside: Arc::default(),
-            recording: Recording::Off,
+            recording: if destination.fetcher.has_disk() { Recording::On } else { Recording::Off },
             source: Source::Cluster,
             destination: Arc::new(destination),
         })
@@ -379,6 +379,7 @@ impl Upload {
     ) -> Result<ChunkRef, SessionError> {
         Progress::add(&progress.bytes_read, plain.len() as u64);
         let named = Named { id: seal::chunk_id(&self.destination.keys, &plain), plain };
+        self.sealers.cache(std::slice::from_ref(&named));
         let sealed = self.sealers.seal_one(&mut self.sealer, named).map_err(VaultError::from)?;
         self.pack_new(sealed, &mut Stored::default(), progress).await
     }

@@ -176,3 +176,32 @@ async fn folders_that_one_device_removes_while_another_writes_there_keep_their_m
         assert_eq!(stored(&setup.device).await["a/f"], b"new");
     }
 }
+
+#[tokio::test]
+async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
+    let setup = Setup::new().await;
+    let (laptop, _home) = Setup::device(&setup.world, 9).await;
+    laptop.cache_on_disk(64 << 20).unwrap();
+    let mount = volume_of(&laptop).await;
+    mount.write("own", 0, b"saved").await;
+    mount.flush().await.unwrap();
+    mount.fetch_names().await.unwrap();
+    change(&setup.device, async |writer| {
+        // These are more than a refresh reads, with all their neighbours.
+        for number in 0..40_000 {
+            let entry = Entry::inline(Kind::File, noise(number, 250));
+            writer.put_entry(format!("theirs/{number:05}").into(), entry).await.unwrap();
+        }
+    })
+    .await;
+    mount.refresh().await.unwrap();
+    let theirs = mount.find(TOP, "theirs").await.unwrap();
+
+    delete(&setup, &stripes(&setup));
+    mount.note_contact(false);
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(121)).await;
+    tokio::time::resume();
+    assert_eq!(mount.find(theirs, "30000").await, Err(VolumeError::NotFound));
+    assert_eq!(mount.read(mount.find(TOP, "own").await.unwrap(), None, 0..9).await.unwrap(), "saved");
+}

@@ -44,6 +44,8 @@ pub enum Stop {
         from: Bytes,
         entries: usize,
     },
+    /// It needs the list of the files' earlier versions.
+    NeedsVersions,
     /// A tree node cannot be read. Keys go on here, if at all.
     Lost(Option<Bytes>),
 }
@@ -76,8 +78,11 @@ impl From<io::Error> for Stop {
 pub struct Nodes {
     loaded: Loaded,
     lost: Vec<Absent>,
+    /// The versions were loaded for this request, so they do not get too old for it.
+    pub(in crate::volume) has_versions: bool,
 }
 
+#[derive(Clone)]
 pub struct Base {
     pub(in crate::volume) state: State,
     pub(in crate::volume) reader: Reader,
@@ -85,7 +90,8 @@ pub struct Base {
     snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
     /// The tree that `snapshots` was read from.
     listed: Root,
-    versions: Versions,
+    /// `None` until a program has asked for them.
+    versions: Option<Arc<Versions>>,
 }
 
 /// The first key after this one.
@@ -94,9 +100,9 @@ pub(super) fn after(key: &[u8]) -> Bytes {
 }
 
 impl Base {
-    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same. If
-    /// the mount `is_live`, that base's files become an earlier version.
-    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>, is_live: bool) -> Self {
+    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same.
+    pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
+        let versions = before.and_then(|old| old.versions.clone());
         let (mut snapshots, mut listed) =
             before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
         if listed != state.snapshots
@@ -105,19 +111,31 @@ impl Base {
             snapshots = Arc::new(folders(session, &kept));
             listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
         }
-        let versions = before.map(|old| old.versions.clone()).unwrap_or_default();
-        let versions = versions.follow(session, before.map(|old| &old.state).filter(|_| is_live), &state).await;
-        if before.is_none_or(|old| {
-            !Arc::ptr_eq(&old.versions.roots, &versions.roots) || !Arc::ptr_eq(&old.snapshots, &snapshots)
-        }) {
-            show_history(Arc::make_mut(&mut snapshots), &versions);
+        if !snapshots.contains_key(HISTORY) {
+            show_history(Arc::make_mut(&mut snapshots), versions.as_deref(), state.committed_ms);
         }
         Self { reader: session.reader(&state), state, snapshots, listed, versions }
     }
 
-    /// Whether some snapshots could not be listed.
-    pub(super) fn lacks_snapshots(&self) -> bool {
-        self.listed != self.state.snapshots
+    /// The same base with these earlier versions.
+    pub(in crate::volume) fn with_versions(&self, versions: Versions) -> Self {
+        let mut base = self.clone();
+        show_history(Arc::make_mut(&mut base.snapshots), Some(&versions), self.state.committed_ms);
+        Self { versions: Some(Arc::new(versions)), ..base }
+    }
+
+    /// Whether it has versions, however old.
+    pub(in crate::volume) fn knows_versions(&self) -> bool {
+        self.versions.is_some()
+    }
+
+    /// Whether a listing of this folder would lack names.
+    pub(super) fn lacks_names_in(&self, folder: &[u8]) -> bool {
+        match folder {
+            SNAPSHOTS => self.listed != self.state.snapshots,
+            HISTORY => self.versions.as_ref().is_some_and(|versions| versions.lacks_some),
+            _ => false,
+        }
     }
 
     pub(super) fn has_snapshots(&self) -> bool {
@@ -137,12 +155,18 @@ impl Base {
     /// The first entry whose key is at least `from`, in the tree that `from` belongs to. The snapshots' folders,
     /// without their contents, count as one tree.
     pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
+        let are_known = nodes.has_versions || self.versions.as_ref().is_some_and(|versions| versions.fit(&self.state));
+        if from.starts_with(HISTORY) && from != HISTORY && !are_known {
+            return Err(Stop::NeedsVersions);
+        }
         // The present sweep does not list what only the history has.
         let origin = |key, entry| Origin { key, sweep: self.state.sweep.filter(|_| !from.starts_with(HISTORY)), entry };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
             None => (&b""[..], &self.state.root),
-            Some(Some((folder, (root, _)))) if from.starts_with(folder) && from != folder => (&folder[..], root),
+            Some(Some((folder, (root, _)))) if from.starts_with(folder) && from != folder && folder != HISTORY => {
+                (&folder[..], root)
+            }
             Some(_) => {
                 let next = self.snapshots.range::<[u8], _>((Included(from), Unbounded)).next();
                 let made = |ms: u64| Entry { mtime_ns: (ms as i64).saturating_mul(1_000_000), ..Entry::dir() };
@@ -182,11 +206,13 @@ impl Base {
     }
 }
 
-/// Names the versions' folders: `history/DATE/`, with the milliseconds if a second has several.
-fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: &Versions) {
+/// Names the versions' folders: `history/DATE/`, with the milliseconds if a second has several. `history/` itself is
+/// there before they are known.
+fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&Versions>, changed_ms: u64) {
     folders.retain(|folder, _| !folder.starts_with(HISTORY));
+    folders.insert(HISTORY.into(), (None, changed_ms));
     let mut last = None;
-    for (ms, root) in versions.roots.iter() {
+    for (ms, root) in versions.iter().flat_map(|versions| &versions.roots) {
         let part =
             if last.replace(ms / 1000) == Some(ms / 1000) { format!("_{:03}", ms % 1000) } else { String::new() };
         folders.insert(

@@ -89,7 +89,7 @@ impl View {
             listing.given = offset.max(at);
         }
         let mut cursor = self.cursors.remove(&handle).filter(|_| offset > 0).unwrap_or_default();
-        cursor.lacks |= folder == SNAPSHOTS && self.base.lacks_snapshots();
+        cursor.lacks |= self.base.lacks_names_in(&folder);
         let resumed = cursor.told.iter().rfind(|(at, _)| *at <= offset);
         let (mut at, mut from) = resumed.map_or((DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
         if offset == 0 {

@@ -1,64 +1,80 @@
 //! The errands about the member's own backups: erasing a path, and the remedies that have no errand of their own.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 use potluck_engine::health::Remedy;
+use potluck_engine::message::Message;
 
 use super::form::{Dialogue, Form, SHEET};
 use super::machine::set_up_again;
-use crate::cli::backups::snapshots::erase::Erasing;
+use crate::cli::backups::snapshots::erase;
 use crate::cli::status;
 use crate::machine::elevation;
-use crate::machine::ways::{Guide, Loss, Way, Wishes};
+use crate::operations::erase::Erasing;
+use crate::operations::ways::{Guide, Loss, Way, Wishes};
+use crate::session::Progress;
+use crate::tasks::prune::{Prune, PruneOptions};
 use crate::{ExitCode, human};
 
 pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
     let session = page.session().await?;
-    ensure!(session.may_remove().is_ok(), "this computer may not delete backups without your passphrase");
+    ensure!(
+        session.may_remove().is_ok(),
+        Message::plain("this computer may not delete backups without your passphrase")
+    );
     let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
     let mut erasing = Erasing::plan(&session, &path, None).await?;
     if erasing.preview.is_empty() {
         // The page has found it among the deleted data.
         session.close().await;
-        return free_deleted(page);
+        return free_deleted(page).await;
     }
     if erasing.preview.hosts.len() > 1 {
         let hosts = Vec::from_iter(erasing.preview.hosts.clone());
-        let form = Form::new("From which computer’s backups?", "Next").option("From all of them", "");
+        let form = Form::question("From which computer’s backups?").option("From all of them", "");
         let form =
             hosts.iter().fold(form, |form, host| form.option(format!("Only {}", human::name(host.as_bytes())), ""));
         let host = page.until(form, |answer| Ok(answer.option.checked_sub(1).map(|at| hosts[at].clone())))?;
         erasing = Erasing::plan(&session, &path, host).await?;
     }
     let days = session.guard().delay.as_secs().div_ceil(86_400);
-    let label = format!(
-        "Deleted data can still be read for {}, in case of a mistake. To end all of it at once, type the 24 words of your sheet",
+    let delay = format!(
+        "You get that room only after {}, because Potluck keeps the old backups so long in case of a mistake. \
+         It also has to store some of your other files again, so the used room can rise until then. “Free it now”, \
+         under Storage, ends the wait.",
         human::count(days, "day")
     );
+    // Without a delay, nothing can undo it. So an open tab alone must not be enough.
+    let now = days == 0;
     let form = Form::new("Remove from all backups", "Remove it")
         .say_all(erasing.sentences()?)
-        .long_field_if(true, if days > 0 { &label } else { SHEET });
-    let now = page.until(form, |answer| match answer.text.trim() {
-        "" if days > 0 => Ok(false),
-        words => page.take_words(words).and_then(|()| page.context.unlock(&session)).map(|()| true),
+        .say_all((!now).then_some(delay))
+        .long_field_if(now, SHEET);
+    page.until(form, |answer| match now {
+        true => page.take_words(&answer.text).and_then(|()| page.context.unlock(&session)),
+        false => Ok(()),
     })?;
-    let (_, mut sentences) = erasing.run(page.context, now).await?;
+    let (_, mut sentences) = erase::run(page.context, &erasing, now).await?;
     let mut places = Vec::from_iter(erasing.other_places.paths);
     while !places.is_empty() {
-        let form = Form::new("Other files have the same contents", "Next").option("Keep them", "");
+        let form = Form::question("Other files have the same contents").option("Keep them", "");
         let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
         let Some(at) = page.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
         let other = Erasing::plan(&session, &places.remove(at), erasing.host.clone()).await?;
         ensure!(
             !other.preview.is_empty(),
-            "the first path is removed, but only another computer's backups have this one"
+            Message::plain("the first path is removed, but only another computer's backups have this one")
         );
         page.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
-        sentences = other.run(page.context, now).await?.1;
+        sentences = erase::run(page.context, &other, now).await?.1;
     }
     session.close().await;
-    page.show(Form::last("It is removed").say_all(sentences))
+    let sooner = "To get the room back at once, choose “Free it now” under Storage.";
+    let plain = sentences.iter().map(|it| it.plain.clone()).filter(|plain| !plain.is_empty());
+    let mut form = Form::last("It is removed").say_all(plain).say_all((!now).then(|| sooner.into()));
+    form.details = Vec::from_iter(sentences.iter().filter(|it| it.has_details).map(|it| &it.text[..])).join("\n");
+    page.show(form)
 }
 
 /// The command comes from the engine's list of problems, and never from the page.
@@ -66,8 +82,8 @@ pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> 
     let problems = Box::pin(status::unattended(page.context, None)).await?.problems();
     let mut offers = problems.iter().filter(|it| it.subject == subject).filter_map(|it| Some((it, it.command()?)));
     let (problem, (_, label, words)) =
-        offers.find(|(_, (name, ..))| *name == action).context("that problem is over")?;
-    let form = Form::new(label, "Continue").say(format!("The reason: {}. {}", problem.text, problem.advice));
+        offers.find(|(_, (name, ..))| *name == action).context(Message::plain("that problem is over"))?;
+    let form = Form::new(label, "Continue").say(problem.plain());
     let ask_words = |form: Form| page.until(form.long_field_if(true, SHEET), |answer| page.take_words(&answer.text));
     match &problem.remedy {
         Remedy::NewKey => return set_up_again(page, Way::NewKey, Wishes::default()).await,
@@ -86,18 +102,31 @@ pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> 
         Remedy::Undelete { .. } | Remedy::CheckData => page.show(form)?,
         Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
         // A profile can run programs, and a computer that may be the infected one should not get the words.
-        _ => bail!("that needs a terminal. {}", problem.guidance()),
+        _ => bail!(Message::new("That needs a terminal.", problem.guidance())),
     }
     run_command(page, words)
 }
 
-pub(super) fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let form = Form::new("End all deleted data now?", "End it")
+pub(super) async fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let session = page.session().await?;
+    let form = Form::new("Free all that waits, now?", "Free it")
         .say("What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.")
         .warn_if(true, "After this, you cannot count on getting any of that back. Your other backups stay.");
-    page.until(form.long_field_if(true, SHEET), |answer| page.take_words(&answer.text))?;
-    let vault = page.context.folder()?;
-    run_command(page, &["prune", "--now", "--vault", vault.name()].map(String::from))
+    page.until(form.long_field_if(true, SHEET), |answer| {
+        page.take_words(&answer.text).and_then(|()| page.context.unlock(&session))
+    })?;
+    let screen = page.context.screen;
+    let mut options = PruneOptions::default();
+    options.now = true;
+    let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
+    let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
+    session.close().await;
+    page.show(match (&pruned.unmoved, pruned.done) {
+        (None, true) => Form::last("The room is free").say("You can use it for new backups now."),
+        (None, false) => Form::last("The room is being freed").say("The machines are still at work on it."),
+        (Some(_), _) => Form::last("A part of the room is free")
+            .say("The rest needs machines that do not answer now. Try again when they are on."),
+    })
 }
 
 /// Gives it the vault's words if the errand has them, and shows its outcome.
@@ -105,7 +134,7 @@ fn run_command(page: &Dialogue<'_>, words: &[String]) -> anyhow::Result<()> {
     let secret = page.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);
     command.args(words).arg("--home").arg(page.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));
-    let ended = elevation::run(&mut command, &secret.unwrap_or_default())?;
+    let ended = elevation::run(command.stderr(Stdio::piped()), &secret.unwrap_or_default())?;
     let has_succeeded = ended.code == Some(ExitCode::Success.number().into());
     let mut form = Form::last(if has_succeeded { "That is done" } else { "Not all is well yet" });
     form.details = ended.out + &ended.err;

@@ -9,7 +9,7 @@ use crate::cli::failure;
 use crate::cli::setup::relay::Relay;
 use crate::human;
 use crate::machine::now_ms;
-use crate::machine::ways::Answer;
+use crate::operations::ways::Answer;
 use crate::session::Session;
 use crate::vault::keys::VaultSecret;
 
@@ -34,6 +34,10 @@ pub(super) struct Form {
     go: String,
     /// All is done, so there is nothing to cancel.
     is_last: bool,
+    /// Its answer changes nothing, so the page may go back to it.
+    is_question: bool,
+    /// No option is chosen at first, as a slip could not be undone.
+    pub(super) is_open_choice: bool,
 }
 
 #[derive(Serialize)]
@@ -46,6 +50,10 @@ struct Field {
 impl Form {
     pub(super) fn new(title: impl Into<String>, go: &str) -> Self {
         Self { title: title.into(), go: go.into(), ..Self::default() }
+    }
+
+    pub(super) fn question(title: impl Into<String>) -> Self {
+        Self { is_question: true, ..Self::new(title, "Next") }
     }
 
     pub(super) fn last(title: impl Into<String>) -> Self {
@@ -108,7 +116,7 @@ impl Form {
                 ),
             };
         }
-        self.say("That is each member’s sure share, which the smaller disks can limit. Unused room is lent on top.")
+        self.say("Each member can count on that much, and may borrow room that the others do not use.")
             .say_all(
                 (*moved_bytes > 0).then(|| format!("About {} move between the machines.", human::size(*moved_bytes))),
             )
@@ -136,11 +144,11 @@ impl Dialogue<'_> {
     pub(super) fn until<T>(&self, form: Form, take: impl Fn(&Answer) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let mut trouble = None;
         loop {
-            let answer = self.relay().exchange(serde_json::to_value(&form)?, trouble.as_deref())?;
+            let answer = self.relay().exchange(serde_json::to_value(&form)?, trouble)?;
             anyhow::ensure!(answer.option < form.options.len().max(1), "that is none of the choices");
             match take(&answer) {
                 Ok(value) => return Ok(value),
-                Err(why) => trouble = Some(failure::text(&why)),
+                Err(why) => trouble = Some(failure::message(&why)),
             }
         }
     }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use anyhow::ensure;
+use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
 use potluck_proto::text::bare;
 
@@ -17,14 +18,21 @@ use crate::session::home::expanded;
 
 pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
     let session = page.session().await?;
-    ensure!(session.may_remove().is_ok(), "this computer may not give files away without your passphrase");
+    ensure!(
+        session.may_remove().is_ok(),
+        Message::plain("this computer may not give files away without your passphrase")
+    );
     let members = Recipient::all(&session);
-    ensure!(!members.is_empty(), "only members who give space can receive gifts, and the club has no other yet");
+    ensure!(
+        !members.is_empty(),
+        Message::plain("only members who give space can receive gifts, and the club has no other yet")
+    );
     let form = Form::new("Give to a friend", "Give it")
         .say(format!("Your friend gets /{} as it is stored, and nothing else.", human::name(key)))
         .say("The gift lasts 30 days, and works while this computer is off.")
         .warn_if(true, FOR_GOOD);
-    let form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
+    let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
+    form.is_open_choice = true;
     let to = page.until(form, |answer| Ok(&members[answer.option]))?;
     let (given, said) = make(page.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
     session.close().await;
@@ -37,7 +45,7 @@ pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyho
 }
 
 pub(super) async fn receive(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let form = Form::new("Receive a gift", "Next").long_field_if(true, "Paste your friend’s message");
+    let form = Form::question("Receive a gift").long_field_if(true, "Paste your friend’s message");
     let code: GiftCode = page.until(form, |answer| Ok(answer.text.parse()?))?;
     let session = page.session().await?;
     let gift = Gift::open(&session, &code).await?;
@@ -48,7 +56,7 @@ pub(super) async fn receive(page: &Dialogue<'_>) -> anyhow::Result<()> {
         .field("Into this folder", expanded(Path::new("~").join("Gifts")).display().to_string());
     let target = page.until(form, |answer| {
         let target = expanded(bare(&answer.text).into());
-        ensure!(target.is_absolute(), "type the folder’s whole path");
+        ensure!(target.is_absolute(), Message::plain("type the folder’s whole path"));
         check_target(&target).map(|()| target)
     })?;
     let awake = StayAwake::begin();

@@ -4,9 +4,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
+use potluck_node::control::Setting;
 use potluck_node::network::route::how_to_forward;
 use potluck_proto::human::ByteSize;
+use potluck_proto::invite::ShortToken;
 use tokio::task::JoinSet;
 
 use super::form::{Dialogue, Form, SHEET};
@@ -18,9 +21,10 @@ use crate::cli::vault::delete::delete_all;
 use crate::human;
 use crate::machine::agent::OwnAgent;
 use crate::machine::join::{Admission, Join, JoinOptions};
-use crate::machine::leave::{CheckedLeave, Leave};
-use crate::machine::ways::{self, Way, Wishes};
-use crate::machine::{MachineError, Obstacle, copies};
+use crate::machine::{MachineError, copies};
+use crate::operations::leave::{CheckedLeave, Leave};
+use crate::operations::space::{self, SpaceChange};
+use crate::operations::ways::{self, Way, Wishes};
 use crate::session::Session;
 
 const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +33,7 @@ const NO_FORECAST: &str = "This machine does not answer, so the consequences can
 
 pub(super) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
     let join = Join::survey(host(page.context), Admission::Known, None, false)?;
-    ensure!(join.about().is_some(), "this computer gives no space");
+    ensure!(join.about().is_some(), Message::plain("this computer gives no space"));
     Ok(join)
 }
 
@@ -51,9 +55,20 @@ pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
+pub(super) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let join = own(page)?;
+    let form = Form::question("If your address changes")
+        .say(ways::DHT_TERMS)
+        .option("Keep the address private", "This machine then does not look in that directory either.")
+        .option("Publish the address", "");
+    let publishes = page.until(form, |answer| Ok(answer.option == 1))?;
+    join.change_setting(Setting::Dht, if publishes { "on" } else { "off" })?;
+    page.show(Form::last(if publishes { "This machine publishes its address" } else { "The address stays private" }))
+}
+
 pub(super) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
-    let space = ByteSize(join.present_space().context("first choose how much space you give")?);
+    let space = ByteSize(join.present_space().context(Message::plain("first choose how much space you give"))?);
     join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
     page.show(Form::last("This machine serves the club again"))
 }
@@ -64,37 +79,32 @@ async fn held_by(session: &Session, node: &str) -> Option<u64> {
     Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
 }
 
-pub(super) async fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let present = join.present_space().unwrap_or(0);
-    let held = match (page.session().await, join.about()) {
-        (Ok(session), Some(about)) => held_by(&session, &about.node).await,
-        _ => None,
-    };
-    let most = join.free(&[])?.saturating_add(held.unwrap_or(0));
+    let most = space::limit(&join, &[])?;
     let label = format!("How much do you give? The disk has room for {}", human::size(most));
-    let form = Form::new("The space that you give", "Next").field(label, human::size(present));
+    let form = Form::question("The space that you give").field(label, human::size(present));
     let space = page.until(form, |answer| {
-        let space = ByteSize::space(&answer.text).ok().context("type an amount, such as 500 GB")?;
-        ensure!(space.0 > 0, "to give nothing, leave the club");
-        ensure!(space.0 <= most.max(present), "that does not fit on the disk. Move to a larger disk first");
-        Ok(space)
+        let space = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
+        Ok(space::check(&join, space, most)?)
     })?;
+    let change = SpaceChange { join: &join, space };
     let amount = human::size(space.0);
     let form = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
-    page.show(match join.node.foresee(space.0) {
+    page.show(match change.preview() {
         Some(consequences) => form.foresee(&consequences),
         None => form.warn_if(true, NO_FORECAST),
     })?;
-    join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
+    change.apply()?;
     page.show(Form::last(format!("You give {amount}")))
 }
 
 pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let disks = copies::disks(None);
-    ensure!(!disks.is_empty(), "this computer shows no other disk. Plug one in, and try again");
+    ensure!(!disks.is_empty(), Message::plain("this computer shows no other disk. Plug one in, and try again"));
     let join = own(page)?;
-    let space = ByteSize(join.present_space().context("first choose how much space you give")?);
+    let space = ByteSize(join.present_space().context(Message::plain("first choose how much space you give"))?);
     let mut form = Form::new("Move to another disk", "Move there")
         .say("All that this machine keeps for the club moves to that disk, which must stay plugged in from then on.")
         .say("Nothing is sent over the internet, and no backup stops.");
@@ -118,16 +128,21 @@ pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let form = Form::new("Give space on this computer", "Continue")
         .say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
         .long_field_if(true, "Paste the invitation");
-    let way = page.until(form, |answer| match Way::of_token(&answer.text)? {
-        way @ Way::Invited(_) => Ok(way),
-        _ => anyhow::bail!("that is the code for another computer, and no invitation"),
-    })?;
-    set_up_again(page, way, Wishes::default()).await
+    let token = page.until(form, |answer| invitation(&answer.text))?;
+    set_up_again(page, Way::Invited(token), Wishes::default()).await
+}
+
+/// The invitation in a text that the member has pasted.
+pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
+    match Way::of_token(text)? {
+        Way::Invited(token) => Ok(token),
+        _ => anyhow::bail!(Message::plain("that is the code for another computer, and no invitation")),
+    }
 }
 
 /// Goes one of the ways in, without the question about the folders.
 pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
-    let folders = Profile::nightly(&page.context.folder()?)?.paths("paths")?;
+    let folders = Profile::nightly(&page.context.folder()?)?.folders()?;
     let are_known = matches!(way, Way::Invited(_)) && !folders.is_empty() && folders.iter().all(|it| it.exists());
     let wishes = Wishes { asks: true, folders: are_known.then_some(folders), ..wishes };
     Box::pin(ways::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
@@ -136,17 +151,7 @@ pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) 
 /// Checks a leave, and adds its consequences to a form.
 fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
     let is_alone = leave.about.as_ref().is_some_and(|about| !about.leaves && matches!(about.members, Some((_, ..=1))));
-    let checked = leave.check(is_alone).map_err(|error| match error {
-        MachineError::CannotLeave(Obstacle::Needed { up, all, .. }) => anyhow::anyhow!(
-            "too few machines with room would remain to keep all spare copies apart. {}. Nothing was changed. 'potluck leave' says more",
-            if up < all { "Have all of them switched on first" } else { "Have one more machine invited first" }
-        ),
-        MachineError::CannotLeave(Obstacle::OnlyWayIn) => anyhow::anyhow!(
-            "{}. Another member must choose “Set the address” first. Nothing was changed",
-            Obstacle::OnlyWayIn
-        ),
-        other => other.into(),
-    })?;
+    let checked = leave.check(is_alone)?;
     let mut form = form
         .say("This computer makes no more backups.")
         .warn_if(is_alone, "This is the club’s only machine. While it is stopped, no backup can be read.");
@@ -217,7 +222,10 @@ pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
 pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let vault = page.context.folder()?;
     let has_changes = has_leftovers(page.context.screen, &vault).await;
-    ensure!(!has_changes, "changes in a mounted folder have not reached the club yet. Make a backup first");
+    ensure!(
+        !has_changes,
+        Message::plain("changes in a mounted folder have not reached the club yet. Make a backup first")
+    );
     let leave = Leave::survey(host(page.context), None)?;
     let (checked, form) = foresee_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
     let form = form
@@ -225,7 +233,8 @@ pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
         .long_field_if(true, SHEET);
     page.until(form, |answer| page.take_words(&answer.text))?;
     carry_out(page, &leave, checked, false).await?;
-    std::fs::remove_dir_all(vault.path()).context("this computer has left, but its keys could not be deleted")?;
+    std::fs::remove_dir_all(vault.path())
+        .context(Message::plain("this computer has left, but its keys could not be deleted"))?;
     let form = Form::farewell("Potluck no longer starts on this computer")
         .say_all(addresses(&leave))
         .say("Close this tab. Then remove the program as you remove any other, or delete its file.");

@@ -11,7 +11,7 @@ use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::prompt::agree;
 use crate::human;
 use crate::machine::MachineError;
-use crate::machine::ways::{as_of, named_computer, which_computer};
+use crate::operations::ways::{as_of, named_computer, which_computer};
 use crate::session::{Home, Session};
 
 /// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.

@@ -76,8 +76,9 @@ pub(super) fn end_emptying(folder: &Path) {
 pub(crate) fn names(shelf: &Path) -> io::Result<Vec<String>> {
     let named = |error: io::Error| {
         let text = format!(
-            "the disk with {0} cannot be used ({error}): mount it, or give its shards up with 'potluck node disks --drop {0}'",
-            shelf.display()
+            "the disk with {} cannot be used ({error}): mount it, or give its shards up with 'potluck node disks --drop {}'",
+            shelf.display(),
+            potluck_proto::human::shell_word(shelf)
         );
         io::Error::new(error.kind(), text)
     };

@@ -153,7 +153,7 @@ impl Fetcher {
         if start >= BLOCK_LEN as u64 && self.failure_of(&stripe).is_none() {
             self.cluster.header(stripe).await.ok()?;
         }
-        let (bytes, mut objects) = (self.read(stripe, start..end, Proof::Now, 0).await.ok()?, Vec::new());
+        let (bytes, mut objects) = (self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?, Vec::new());
         for at in run {
             let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;
             objects.extend(self.open(at.hash, stored.clone()).await.ok().map(|plain| (at, stored, plain)));

@@ -59,7 +59,7 @@ pub(super) struct Bulk {
 impl Bulk {
     pub(super) fn beside(session: &Session, upload: &Upload) -> Arc<Self> {
         let (destination, scheme) = (Destination::of(session), upload.scheme());
-        let sealers = Arc::new(Sealers::new(destination.keys.clone()));
+        let sealers = Arc::new(Sealers::new(destination.keys.clone(), session.inner.fetcher.clone()));
         let (packer, signer, queue) = (Packer::new(scheme), upload.signer(), Queue::default());
         Arc::new(Self {
             preparer: Preparer { executor: destination.executor.clone(), sealers },

@@ -1,0 +1,355 @@
+//! The words for each notice of a join, a lock or a leave. It prints nothing.
+
+use std::path::Path;
+
+use potluck_engine::message::Message;
+use potluck_proto::member::Fate;
+
+use crate::archive::PathKind;
+use crate::cli::failure;
+use crate::human::{self, shell_word};
+use crate::machine::MachineError;
+use crate::machine::host::{Notice, Occasion};
+use crate::machine::job::program;
+use crate::machine::node::needs_sudo;
+use crate::session::SessionError;
+
+/// A notice in words. The page shows only the warnings, as its own screens say the rest.
+pub(super) enum Worded {
+    Warning(Message),
+    /// A hint on standard error.
+    Note(String),
+    /// A step of the work, on standard output.
+    Remark(String),
+}
+
+fn warning(plain: impl Into<String>, text: impl Into<String>) -> Worded {
+    Worded::Warning(Message::new(plain, text))
+}
+
+/// What this user types for `potluck node VERB` on the node in `data`.
+pub(crate) fn node_command(verb: &str, data: &Path) -> String {
+    // sudo has a PATH of its own.
+    let by_sudo = || format!("sudo {}", program().map_or("potluck".into(), shell_word));
+    format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, shell_word(data))
+}
+
+/// `None` if there is nothing to say.
+pub(super) fn word(notice: Notice<'_>) -> Option<Worded> {
+    Some(match notice {
+        Notice::Warnings(_) | Notice::Searched { .. } | Notice::Opened(_) => return None,
+        Notice::NoticesTaken(Ok(None)) | Notice::CameBack(Ok(None)) => return None,
+        Notice::Doubt(doubt) => Worded::Warning(doubt),
+        Notice::Door(door) => Worded::Remark(format!("Friends will look for this machine at {door}.")),
+        Notice::LinkLeadsOut { link, target } => link_leads_out(link, target),
+        Notice::MountLeftOut(point) => mount_left_out(point),
+        Notice::TrashLeftOut { bytes } => {
+            Worded::Remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
+        }
+        Notice::DiskAdded { moves } => disk_added(moves),
+        Notice::KeepsTrash { profile } => keeps_trash(profile),
+        Notice::SecondVault(name) => second_vault(name),
+        Notice::KeyStays { data, why } => warning(
+            "The club's key could not be taken off this computer. Whoever steals it has that key too.",
+            format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)),
+        ),
+        Notice::ShutOutLater { name, why } => shut_out_later(name, why),
+        Notice::ShutOut { name, names } => shut_out(name, names),
+        Notice::CommandsLeftOut(file) => commands_left_out(file),
+        Notice::NoticesTaken(Ok(Some((name, targets)))) => Worded::Note(format!(
+            "as on {name}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
+             its other settings back"
+        )),
+        Notice::NoticesTaken(Err(why)) => warning(
+            "It is not known how your other computers tell you of trouble. Choose that under Settings.",
+            format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"),
+        ),
+        Notice::OwnKeyAtNight(why) => warning(
+            "Too few machines are on to finish the set-up. Your files come back all the same.",
+            format!("{}. Your files come back all the same: run 'potluck join' once more machines are up", told(why)),
+        ),
+        Notice::NeedsSudo => {
+            Worded::Note("the node runs as a system service, so sudo may ask for your password".into())
+        }
+        Notice::Sleeps(text) => {
+            warning("This computer falls asleep by itself, and then does not serve the club.", text)
+        }
+        Notice::Unseen => unseen(),
+        Notice::Joining => Worded::Remark("Joining the cluster.".into()),
+        Notice::CutOff { data } => warning(
+            "This machine reaches no other one yet. “Test this machine”, under Club, finds out why.",
+            format!("the node reaches no other member yet: '{}' finds out why", node_command("doctor", data)),
+        ),
+        Notice::TooFew(absent) => too_few(&absent),
+        Notice::NotLocked(why) => warning(
+            "Your 24 words are still stored on this computer. Whoever steals it has them too.",
+            format!("this machine has the words until 'potluck vault lock' succeeds ({why})"),
+        ),
+        Notice::Met(Ok(label)) => {
+            Worded::Remark(format!("This node has reached {label}, and tells the other members where that is."))
+        }
+        Notice::Met(Err(why)) => warning("No machine of the club answers at that address.", why.to_string()),
+        Notice::MachineRetired(result) => machine_retired(result),
+        Notice::MachineReported { label, fate, failure } => machine_reported(&label, fate, failure),
+        Notice::MachineUnclear { labels, fate } => machine_unclear(&labels, fate),
+        Notice::NoSuccessor(why) => no_successor(why),
+        Notice::Foreseen(text) => Worded::Remark(text),
+        Notice::OfferBeyondDisks(most) => offer_beyond_disks(most),
+        Notice::CameBack(Ok(Some(former))) => Worded::Remark(format!(
+            "This machine takes the place of {former}, which counts as lost until it runs again."
+        )),
+        Notice::CameBack(Err(why)) => former_machine_counts(&why),
+        Notice::NoModes { folder, has_keys } => no_modes(folder, has_keys),
+        Notice::TokenLives(why) => warning(
+            "Your invitation may still admit somebody else until it runs out. Keep it secret.",
+            format!(
+                "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
+                 later"
+            ),
+        ),
+        Notice::NoSpareCopy { spreads } => no_spare_copy(spreads),
+        Notice::NoAgentService(why) => no_agent_service(why),
+        Notice::ForeignScheduler => {
+            Worded::Warning(Message::plain("if you have given the nightly backup to cron or launchd, remove that job"))
+        }
+        Notice::UnknownDevice(why) => warning(
+            "The key of the nightly backup could not be withdrawn. Shut it out under Settings.",
+            format!(
+                "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
+            ),
+        ),
+        Notice::NotRevoked { vault, why, after } => not_revoked(vault.name(), why, after),
+    })
+}
+
+fn told(why: MachineError) -> String {
+    failure::text(&why.into())
+}
+
+fn link_leads_out(link: &str, target: &str) -> Worded {
+    Worded::Note(format!(
+        "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {}",
+        shell_word(link)
+    ))
+}
+
+fn mount_left_out(point: &Path) -> Worded {
+    Worded::Note(format!(
+        "{} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep {}",
+        human::path(point),
+        shell_word(point)
+    ))
+}
+
+fn keeps_trash(profile: &Path) -> Worded {
+    let kinds = PathKind::LEFT_OUT_BY_DEFAULT.map(PathKind::name);
+    Worded::Note(format!(
+        "your backup also keeps the trash, some caches and mounted clouds. To leave those out, tick them under \
+         Settings on your page, or write this under [backup] in {}: exclude-kind = {kinds:?}",
+        human::path(profile)
+    ))
+}
+
+fn disk_added(moves: bool) -> Worded {
+    let text = match moves {
+        true => "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it.",
+        false => "New shards go to that disk. To move the older ones there too, repeat this command with --move.",
+    };
+    Worded::Remark(text.into())
+}
+
+fn offer_beyond_disks(most: u64) -> Worded {
+    let fact = format!("disk has room for only {}, and only so much of the offer counts", human::size(most));
+    warning(format!("The {fact}."), format!("the {fact}. To offer less, run 'potluck join --space SIZE'"))
+}
+
+fn no_modes(folder: &Path, has_keys: bool) -> Worded {
+    Worded::Warning(Message::plain(format!(
+        "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a pulled \
+         plug can damage the whole disk. ext4 has neither flaw",
+        human::path(folder),
+        if has_keys { "Every user of this machine can read the keys there. " } else { "" }
+    )))
+}
+
+fn second_vault(name: &str) -> Worded {
+    let name = human::name(name.as_bytes());
+    warning(
+        format!("{name} has earlier backups in this club. They stay apart from these, and need their own 24 words."),
+        format!(
+            "{name} has backups in this cluster already, and gets a second, empty vault with new words now. The earlier \
+             files come back with their own words: 'potluck recover --vault earlier', or step by step with 'potluck \
+             vault recover --name earlier'"
+        ),
+    )
+}
+
+fn too_few(absent: &[String]) -> Worded {
+    Worded::Note(format!(
+        "a new vault needs more than half of all machines. Not reached yet: {}. If one is gone for good, the founder \
+         says so with 'potluck node lost NAME'",
+        absent.join(", ")
+    ))
+}
+
+fn unseen() -> Worded {
+    let advice = "will not hear if your backups stop. Allow notices from Script Editor under System Settings, \
+                  Notifications";
+    warning(
+        format!("You {advice}, or choose mail under Settings."),
+        format!("you {advice}, and try again with 'potluck notify'. That command also sets up mail or ntfy"),
+    )
+}
+
+fn no_spare_copy(spreads: bool) -> Worded {
+    let cure = match spreads {
+        true => "The first nightly backup after a friend has joined spreads them",
+        false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+    };
+    let plain = match spreads {
+        true => "Spare copies need friends. They are made as soon as one has joined.",
+        false => "Spare copies need friends. Only the backups after one has joined get them by themselves.",
+    };
+    warning(plain, format!("your backups have no spare copy yet. {cure}"))
+}
+
+fn no_agent_service(why: Option<MachineError>) -> Worded {
+    let text = match why {
+        Some(why) => format!("the agent is no service ({why}): after each boot it needs 'potluck agent start'"),
+        None => {
+            "no service is installed. After each boot, 'potluck join --yes --no-backup' starts the node and the agent"
+                .into()
+        }
+    };
+    warning("Potluck may not start by itself on this computer. After a restart, open it once.", text)
+}
+
+fn not_revoked(vault: &str, why: MachineError, after: Occasion) -> Worded {
+    let command = match after {
+        Occasion::Join => "join",
+        Occasion::JoinWithoutFolders => "join --no-folders",
+        Occasion::Leave => "leave",
+    };
+    warning(
+        "The key of the nightly backup is deleted here, but a copy of it could still read your backups.",
+        format!(
+            "the nightly device is not revoked yet ({}). Its key is deleted here, but a copy could still read the \
+             vault: run 'potluck {command} --vault {vault}' again",
+            told(why)
+        ),
+    )
+}
+
+fn commands_left_out(file: &Path) -> Worded {
+    let file = human::path(file);
+    warning(
+        "Not all settings of the lost computer were taken over. Under Settings, check which folders are backed up.",
+        format!(
+            "the lost computer's commands and rules of its own do not run here. They are in {file}: copy those that you \
+             want into nightly.toml beside it"
+        ),
+    )
+}
+
+fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> Worded {
+    let name = human::name(name.as_bytes());
+    let advice = "If others may get at that disk, see \"After a theft\" in the manual";
+    match devices {
+        Ok(devices) if devices.iter().any(|device| !device.starts_with("nightly:")) => {
+            Worded::Remark(format!("{name} is shut out."))
+        }
+        Ok(_) => warning(
+            format!("Your 24 words are stored on the disk of {name}. {advice}."),
+            format!("{name} was never locked, so its disk has your words. {advice}"),
+        ),
+        Err(why) => warning(
+            format!("{name} is not shut out yet. Do that later, under Settings."),
+            format!(
+                "{name} is not shut out yet ({}). Later, find it with 'potluck device list', and run 'potluck device \
+                 revoke NAME'",
+                told(why)
+            ),
+        ),
+    }
+}
+
+fn shut_out_later(name: &str, why: MachineError) -> Worded {
+    let fact = format!("{} is not shut out yet", human::name(name.as_bytes()));
+    let next = "Potluck does that by itself as soon as it can, and keeps your words on this computer for it";
+    warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", told(why)))
+}
+
+fn machine_retired(result: Result<String, SessionError>) -> Worded {
+    const RISK: &str = "counts as lost, so backups have no spare copy until another machine gives space";
+    match result {
+        Ok(label) => warning(format!("Your old machine {RISK}."), format!("{label} {RISK}")),
+        Err(why) => warning(
+            "Nobody can back up until the lost machine is retired. Ask your friend to do that, on the Overview there.",
+            format!(
+                "nobody can back up until the lost machine is retired ({why}): ask your friend to run 'potluck node \
+                 lost NAME'"
+            ),
+        ),
+    }
+}
+
+/// What the founder does with a machine of that fate: on the page, and at a terminal.
+fn founders_step(fate: Fate) -> (&'static str, &'static str) {
+    match fate {
+        Fate::Lost => ("Ask the founder to retire it, under Club.", "'potluck node lost NAME'"),
+        Fate::Stolen => ("Ask the founder to remove it, under Club.", "'potluck node evict NAME'"),
+    }
+}
+
+fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> Worded {
+    let (ask, command) = founders_step(fate);
+    match (failure, fate) {
+        (Some(why), _) => warning(
+            format!("The club is not told that your machine is gone. {ask}"),
+            format!("the club is not told of {label} ({why}): ask the founder to run {command}"),
+        ),
+        (None, Fate::Lost) => Worded::Remark(format!("The club is told that {label} is lost.")),
+        (None, Fate::Stolen) => Worded::Remark(format!(
+            "The club is told that {label} is stolen. If it runs, the founder is urged to evict it."
+        )),
+    }
+}
+
+fn machine_unclear(labels: &[String], fate: Fate) -> Worded {
+    let (ask, command) = founders_step(fate);
+    warning(
+        format!("It is not certain which of your machines the lost computer was, so the club is not told of it. {ask}"),
+        format!(
+            "the club is not told of the lost computer, as it is not certain which machine that was. If it was {}, ask \
+             the founder to run {command}. If you are the founder, first run 'potluck node restore-key' on a machine \
+             that gives space",
+            labels.join(" or "),
+        ),
+    )
+}
+
+fn no_successor(why: MachineError) -> Worded {
+    let plain =
+        "This computer gives no space yet. Ask the founder for an invitation, and choose “Give space” under Club.";
+    if matches!(why, MachineError::SpaceWithoutInvitation) {
+        return warning(plain, why.to_string());
+    }
+    let text = format!(
+        "this computer gives no space yet ({}). Later, run 'potluck join --space SIZE', or ask for an invitation",
+        told(why)
+    );
+    warning(plain, text)
+}
+
+fn former_machine_counts(why: &SessionError) -> Worded {
+    warning(
+        "The club may still count on your former machine. Ask the founder to retire it, under Club.",
+        format!(
+            "the vault's former machine may still count ({why}): the founder ends that with 'potluck node lost NAME', \
+             and 'potluck node vaults assign VAULT MACHINE' lets this one count for your share"
+        ),
+    )
+}
+
+#[cfg(test)]
+mod tests;

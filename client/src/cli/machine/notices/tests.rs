@@ -1,0 +1,112 @@
+//! Writes the notices and the errors of a set-up out for both front ends, and holds the result to `wording.txt`.
+
+use std::io::ErrorKind;
+
+use super::*;
+use crate::cluster::join::JoinError;
+use crate::machine::Obstacle;
+
+/// It has a space, looks like an id, and would turn the text around.
+const NAME: &str = "Wedding 20240714\u{202e}";
+const DISK: &str = "/mnt/My Passport";
+
+fn away() -> SessionError {
+    SessionError::Contended { attempts: 9 }
+}
+
+fn notices() -> Vec<Notice<'static>> {
+    let disk = Path::new(DISK);
+    let label = || String::from("\"attic\" (1a2b3c4d)");
+    vec![
+        Notice::LinkLeadsOut { link: DISK, target: "/srv" },
+        Notice::MountLeftOut(disk),
+        Notice::TrashLeftOut { bytes: 1 },
+        Notice::DiskAdded { moves: true },
+        Notice::KeepsTrash { profile: disk },
+        Notice::SecondVault(NAME),
+        Notice::KeyStays { data: disk, why: MachineError::Stopped },
+        Notice::ShutOut { name: NAME, names: Ok(Vec::new()) },
+        Notice::ShutOut { name: NAME, names: Err(away().into()) },
+        Notice::ShutOutLater { name: NAME, why: away().into() },
+        Notice::CommandsLeftOut(disk),
+        Notice::NoticesTaken(Err(away().into())),
+        Notice::OwnKeyAtNight(away().into()),
+        Notice::NeedsSudo,
+        Notice::Sleeps("this machine sleeps after 15m".into()),
+        Notice::Unseen,
+        Notice::CutOff { data: disk },
+        Notice::TooFew(vec![label()]),
+        Notice::Met(Err(MachineError::Stopped)),
+        Notice::CameBack(Err(away())),
+        Notice::MachineRetired(Ok(label())),
+        Notice::MachineRetired(Err(away())),
+        Notice::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(away()) },
+        Notice::MachineUnclear { labels: vec![label()], fate: Fate::Lost },
+        Notice::NoSuccessor(MachineError::SpaceWithoutInvitation),
+        Notice::OfferBeyondDisks(1),
+        Notice::NoModes { folder: disk, has_keys: true },
+        Notice::TokenLives(away()),
+        Notice::NoSpareCopy { spreads: false },
+        Notice::NotLocked(away()),
+        Notice::NoAgentService(None),
+        Notice::ForeignScheduler,
+        Notice::UnknownDevice(away()),
+    ]
+}
+
+fn errors() -> Vec<MachineError> {
+    let joining = |error: JoinError| SessionError::from(error).into();
+    vec![
+        joining(JoinError::Unreachable { tried: 1, last: "timed out".into() }),
+        joining(JoinError::UsedInvite),
+        joining(JoinError::UnknownVault),
+        joining(JoinError::Unconfirmed),
+        away().into(),
+        SessionError::OtherWords.into(),
+        SessionError::NotOwner.into(),
+        MachineError::NoAddress,
+        MachineError::NoBackupBefore,
+        MachineError::RecoveryBegun,
+        MachineError::RecoveryRuns,
+        MachineError::NoRights(ErrorKind::PermissionDenied.into()),
+        MachineError::HasTimer,
+        MachineError::UnderSudo,
+        MachineError::NodeOfOtherCluster,
+        MachineError::NotInvited,
+        MachineError::OtherNode(DISK.into()),
+        MachineError::NoContainer,
+        MachineError::NoNode,
+        MachineError::Stopped,
+        MachineError::DoesNotStart("the port is taken".into()),
+        MachineError::Leaving(DISK.into()),
+        MachineError::CannotLeave(Obstacle::OnlyWayIn),
+        MachineError::CannotLeave(Obstacle::Needed { why: "No room".into(), up: 2, all: 3 }),
+        MachineError::VaultRemains,
+        MachineError::NotLeft,
+    ]
+}
+
+fn both(Message { plain, text, .. }: &Message) -> String {
+    assert!(!plain.is_empty(), "{text}");
+    for word in ["potluck ", " --", "vault", "cluster", "shard", "snapshot", "device", "1a2b3c4d", "\u{202e}"] {
+        assert!(!plain.contains(word), "{word:?} is on the page: {plain}");
+    }
+    assert!(!text.contains('\u{202e}'), "{text}");
+    format!("page:     {plain}\nterminal: {text}\n")
+}
+
+#[test]
+fn notices_and_errors_are_worded_as_the_file_has_them() {
+    let notices = notices().into_iter().map(|notice| match word(notice).unwrap() {
+        Worded::Warning(message) => both(&message),
+        Worded::Note(text) | Worded::Remark(text) => format!("terminal: {text}\n"),
+    });
+    let errors = errors().into_iter().map(|error| both(&failure::message(&error.into())));
+    let all = Vec::from_iter(notices.chain(errors)).join("\n");
+    assert!(all.contains("--keep \"/mnt/My Passport\"") && all.contains("--data \"/mnt/My Passport\""));
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/machine/notices/wording.txt");
+    if std::env::var_os("POTLUCK_REWORD").is_some() {
+        std::fs::write(file, &all).unwrap();
+    }
+    assert!(std::fs::read_to_string(file).unwrap() == all, "run this with POTLUCK_REWORD=1, and read what has changed");
+}

@@ -1,0 +1,89 @@
+//! The errand for a member whose words somebody else may have. It does what `vault create`, `vault move` and
+//! `join --lock` do at a terminal. An errand that was interrupted goes on with the vault that it has made.
+
+use std::sync::OnceLock;
+
+use anyhow::ensure;
+use potluck_engine::message::Message;
+use potluck_proto::invite::{Invitation, ShortToken};
+
+use super::form::{Dialogue, Form};
+use super::machine::invitation;
+use crate::ExitCode;
+use crate::cli::context::Context;
+use crate::cli::machine::host;
+use crate::cli::vault::moving::move_into;
+use crate::machine::agent_folder::AgentFolder;
+use crate::machine::host::Notice;
+use crate::machine::join::note_sheet_shown;
+use crate::operations::ways::{self, Guide, Way, Wishes};
+use crate::session::{Copies, Session, VaultFolder};
+use crate::vault::keyfile::Protection;
+use crate::vault::keys::VaultSecret;
+
+pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
+    let context = page.context;
+    let old = context.folder()?.profile()?;
+    let new = context.home.vault(&format!("after-{}", old.vault.short()))?;
+    let form = Form::question("Move your backups to new words")
+        .say("Whoever has your 24 words can read and delete your backups. Only new words end that.")
+        .say("This computer fetches all your backups, and stores them again. That can take days, and needs twice the room.")
+        .say("The old backups are deleted only after every byte was compared. Your other computers need the new words then.")
+        .long_field_if(true, "The 24 words of your present recovery sheet");
+    page.until(form, |answer| page.take_words(&answer.text))?;
+    let token = if new.is_set_up() { None } else { Some(ask_for_invitation(page, &old.cluster.to_string())?) };
+    let words = Box::pin(hand_over_words(page, &new, token)).await?;
+
+    let form = Form::new("The new words are ready", "Move my backups")
+        .say("Leave this computer on, and keep the old sheet until the move has ended.")
+        .say("If it is interrupted, choose “Move to new words” under Settings again. It goes on where it was.");
+    page.show(form)?;
+    let code = Box::pin(move_into(context, new.name())).await?;
+    let moved = Context { vault: Some(new.name().into()), words: OnceLock::from(words), ..context.at(None) };
+    let wishes = Wishes { lock: Some(true), ..Wishes::default() };
+    Box::pin(ways::set_up(host(&moved), &page.relay(), Way::Unsaid, &wishes)).await?;
+    // This computer has a new key, which has made no backup yet.
+    AgentFolder::of(&context.home).request(&new)?;
+    let copies = "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";
+    let unfreed = "Not all of the old backups could be deleted, and the old words still open what is left of them.";
+    let form = Form::farewell("Your backups have new words")
+        .say("Close this tab, and open Potluck again. Destroy the old sheet.")
+        .say("For about a week, the old words still open what lies in the machines’ trash.")
+        .warn_if(!Copies::of(&context.folder()?).all.is_empty(), copies)
+        .warn_if(code != ExitCode::Success, unfreed);
+    page.show(form)
+}
+
+fn ask_for_invitation(page: &Dialogue<'_>, cluster: &str) -> anyhow::Result<ShortToken> {
+    let form = Form::new("New words need an invitation", "Continue")
+        .say("Ask the club’s founder for one under your own name. If you are the founder, make it under Club.")
+        .long_field_if(true, "Paste the invitation");
+    page.until(form, |answer| {
+        let token = invitation(&answer.text)?;
+        ensure!(token.cluster.to_string() == cluster, Message::plain("that invitation is for another club"));
+        Ok(token)
+    })
+}
+
+/// Makes the `new` vault if there is a `token`, and shows its sheet until the member has it on paper.
+async fn hand_over_words(
+    page: &Dialogue<'_>,
+    new: &VaultFolder,
+    token: Option<ShortToken>,
+) -> anyhow::Result<VaultSecret> {
+    let environment = &page.context.environment;
+    if let Some(token) = token {
+        let invitation = Invitation::Short(token.clone());
+        Session::create(environment, new.clone(), invitation, Protection::Bare, None).await?.0.close().await;
+        // Its other half would admit a machine of anybody who finds it.
+        if let Err(why) = Session::use_up(environment, token).await {
+            host(page.context).listener.tell(Notice::TokenLives(why));
+        }
+    }
+    let session = Session::open(environment, new.clone(), None).await?;
+    let sheet = session.recovery_sheet()?;
+    session.close().await;
+    page.relay().hand_over(&sheet, true)?;
+    note_sheet_shown(new)?;
+    Ok(sheet.secret.clone())
+}

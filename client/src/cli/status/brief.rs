@@ -1,0 +1,78 @@
+//! The status for a person at a terminal: what the page's overview has. A healthy one fits 12 lines of 100 columns.
+
+use potluck_engine::health::{Effect, FileRoom, ProblemKind, Status};
+use potluck_proto::notice::Urgency;
+use potluck_proto::verdict::{Answer, State};
+
+use super::backups::when;
+use crate::cli::terminal::table::{Cell, Table};
+use crate::human;
+use crate::machine::agent_report::Report;
+use crate::machine::copies;
+
+pub(super) fn table(status: &Status, agent: Option<&Report>) -> Table {
+    let mut table = Table::new(0, &[]);
+    table.fact("last backup", Cell::yielding(last_backup(status)));
+    if let Some(agent) = agent {
+        table.fact("Potluck", agent.text());
+        agent.undelivered().iter().for_each(|why| table.fact("", format!("a notice is not delivered yet by {why}")));
+    }
+    let backup_ms = status.last_backup().map(|last| last.snapshot.made_ms(status.now_ms));
+    for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
+        table.fact("copy", line);
+    }
+    if let Some(room) = status.file_room() {
+        table.fact("room", self::room(room));
+    }
+    if let Some(reports) = &status.reports {
+        let count = |states: &[State]| reports.overview.members.iter().filter(|it| states.contains(&it.state)).count();
+        let on = count(&[State::Up, State::Full, State::Leaving]);
+        table.fact("machines", format!("{on} of {} are on", on + count(&[State::Away, State::Excluded])));
+    }
+    super::add_dht(status, &mut table);
+    add_problems(status, &mut table);
+    for wait in status.unfinished_work() {
+        table.fact("waiting", human::name(wait.as_bytes()));
+    }
+    table.fact("more", "'potluck status --all'");
+    table
+}
+
+fn last_backup(status: &Status) -> String {
+    match status.last_backup().map(|last| &last.snapshot) {
+        Some(last) => format!(
+            "{}, {} of {}{}",
+            when(last.time_ms, status.now_ms),
+            human::size(last.size()),
+            human::name(last.host.as_bytes()),
+            if last.complete { "" } else { ", not finished" }
+        ),
+        None if status.backups.is_some() => "none yet".into(),
+        None => "not known just now".into(),
+    }
+}
+
+fn room(FileRoom { used, sure, borrowed, .. }: FileRoom) -> String {
+    let used = used.map(|bytes| format!("{} used, ", human::size(bytes))).unwrap_or_default();
+    let loan =
+        if borrowed > 0 { format!(", and {} that you can borrow", human::size(borrowed)) } else { String::new() };
+    format!("{used}{} left{loan}", human::size(sure))
+}
+
+fn add_problems(status: &Status, table: &mut Table) {
+    let problems = status.problems();
+    let leading = status.leading(&problems);
+    for (_, problem) in problems.iter().enumerate().filter(|(at, _)| Some(*at) != leading) {
+        let is_news = problem.effect == Effect::None && problem.kind.policy().urgency == Urgency::Normal;
+        let (label, line) = match problem.kind {
+            ProblemKind::Deleted => ("MUCH IS GONE", problem.line()),
+            _ if is_news => ("note", problem.short_line()),
+            _ => ("careful", problem.line()),
+        };
+        table.fact(label, human::name(line.as_bytes()));
+    }
+    let of_all = status.verdict_on_stored();
+    if status.answer_on_stored().answer == Answer::Yes && of_all.answer != Answer::Yes {
+        table.fact("others' data", of_all.text);
+    }
+}

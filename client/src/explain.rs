@@ -1,0 +1,297 @@
+//! Turns an error into a [`Message`]. The plain sentence follows from the error's type, and never from its text.
+//!
+//! An error of an unknown type gets no plain sentence. The page then says that it has not worked, and folds the text
+//! away. To be understood there, refuse with a [`Message`].
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+
+use potluck_engine::copy::CopyError;
+use potluck_engine::message::{Message, sentence};
+use potluck_engine::nightly::ProfileError;
+use potluck_proto::text::phrase::PhraseError;
+
+use crate::archive::{FileError, PatternError};
+use crate::cluster::join::JoinError;
+use crate::machine::{MachineError, Obstacle};
+use crate::session::gifts::GiftError;
+use crate::session::{HomeError, SessionError};
+use crate::tasks::TaskError;
+use crate::{ExitCode, human};
+
+const NO_INVITER: &str = "The club does not answer. Most likely the machine that has invited you is off, or its router \
+                          lets nobody in. Your invitation is still good: ask your friend, and try again.";
+
+const STOPPED: &str = "This machine does not serve the club now. Start it first, under Overview.";
+
+/// An error with its causes. A cause that an outer error quotes is told once.
+pub(crate) fn text(error: &(dyn Error + 'static)) -> String {
+    let texts = causes(error).map(ToString::to_string);
+    texts.reduce(|all, text| if all.contains(&text) { all } else { format!("{all}: {text}") }).unwrap_or_default()
+}
+
+/// The message for an error, with its context.
+pub(crate) fn failure(error: &anyhow::Error) -> Message {
+    let mut sentences = Vec::from_iter(error.downcast_ref::<Message>().map(|context| context.plain.clone()));
+    sentences.extend(first_plain(error.as_ref()));
+    sentences.dedup();
+    worded(sentences.join(" "), text(error.as_ref()))
+}
+
+/// The same without a context.
+#[cfg(feature = "embedded")]
+pub(crate) fn error(error: &(dyn Error + 'static)) -> Message {
+    worded(first_plain(error).unwrap_or_default(), text(error))
+}
+
+fn worded(plain: String, text: String) -> Message {
+    if plain == sentence(&text) { Message::plain(text) } else { Message::new(plain.trim(), text) }
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |&error| error.source())
+}
+
+fn first_plain(error: &(dyn Error + 'static)) -> Option<String> {
+    causes(error).find_map(|cause| {
+        // These have no command and no id in any of their texts.
+        if cause.is::<PhraseError>() || cause.is::<PatternError>() {
+            return as_it_is(cause);
+        }
+        (cause.downcast_ref().map(|message: &Message| message.plain.clone()))
+            .or_else(|| cause.downcast_ref().and_then(of_machine))
+            .or_else(|| cause.downcast_ref().and_then(of_session))
+            .or_else(|| cause.downcast_ref().and_then(|error: &TaskError| of_exit(error.exit())))
+            .or_else(|| cause.downcast_ref().and_then(of_copy))
+            .or_else(|| cause.downcast_ref().and_then(of_gift))
+            .or_else(|| cause.downcast_ref().and_then(of_file))
+            .or_else(|| cause.downcast_ref().and_then(of_profile))
+            .or_else(|| cause.downcast_ref().and_then(of_system))
+    })
+}
+
+fn as_it_is(error: &dyn Error) -> Option<String> {
+    Some(sentence(&error.to_string()))
+}
+
+/// A sentence on what has failed, and then the plain sentence of its cause, if that has one.
+fn because(what: &str, cause: &(dyn Error + 'static)) -> Option<String> {
+    Some(format!("{what} {}", first_plain(cause).unwrap_or_default()).trim().into())
+}
+
+fn of_exit(code: ExitCode) -> Option<String> {
+    let plain = match code {
+        ExitCode::Unavailable => "The machines that answer now are not enough. Try again when more are switched on.",
+        ExitCode::Busy => "Potluck is busy with other work on your backups. Try again after it.",
+        ExitCode::Damaged => "A part of your backups is damaged, or older than it should be.",
+        ExitCode::Keys => "This computer may not do that.",
+        ExitCode::Missing => "That is not there.",
+        _ => return None,
+    };
+    Some(plain.into())
+}
+
+fn of_system(error: &io::Error) -> Option<String> {
+    let plain = match error.kind() {
+        ErrorKind::PermissionDenied => "Your user lacks the permission.",
+        ErrorKind::ReadOnlyFilesystem => "The disk is read-only.",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "The disk is full.",
+        ErrorKind::NotFound => "A file or a folder is missing.",
+        ErrorKind::NotADirectory => "A file stands where a folder should be.",
+        _ => return None,
+    };
+    Some(plain.into())
+}
+
+fn of_profile(error: &ProfileError) -> Option<String> {
+    matches!(error, ProfileError::Invalid(..))
+        .then(|| "The file with the nightly backup's settings has a mistake.".into())
+}
+
+fn of_file(error: &FileError) -> Option<String> {
+    let FileError::Write(path, why) = error else { return None };
+    because(&format!("Potluck cannot write {}.", human::path(path)), why)
+}
+
+fn of_gift(error: &GiftError) -> Option<String> {
+    match error {
+        GiftError::Session(error) => of_session(error),
+        GiftError::NoNode => Some("Only a member who gives space to the club can receive a gift.".into()),
+        _ => as_it_is(error),
+    }
+}
+
+fn of_copy(error: &CopyError) -> Option<String> {
+    match error {
+        CopyError::Io(path, why) => because(&format!("Potluck cannot write to {}.", human::path(path)), why)
+            .map(|it| it + " Choose another place."),
+        CopyError::OtherVault(path) => Some(format!("{} holds a copy of other backups.", human::path(path))),
+        CopyError::Full(path) | CopyError::TooSmall(path, _) => {
+            Some(format!("The disk with {} has too little room.", human::path(path)))
+        }
+        CopyError::Absent(_) | CopyError::NotEmpty(_) | CopyError::Unknown(_) | CopyError::Busy(_) => as_it_is(error),
+        CopyError::Hangs(_) | CopyError::Silent => Some("That disk does not answer.".into()),
+        _ => of_exit(error.exit()),
+    }
+}
+
+fn of_join(error: &JoinError) -> Option<String> {
+    let plain = match error {
+        JoinError::Unreachable { .. } => NO_INVITER,
+        JoinError::ExpiredInvite(_) => return as_it_is(error),
+        JoinError::UsedInvite => "This invitation has been used already. Ask your friend for a new one.",
+        JoinError::UnknownInvite | JoinError::NodeInvite => {
+            "The club does not know this invitation. Ask your friend for a new one."
+        }
+        JoinError::ForeignCluster => "The machine at that address belongs to another club.",
+        JoinError::UnknownVault => {
+            "This club has no backups with these words. Check that they are from your recovery sheet, and not from the \
+             paper with the club's key."
+        }
+        JoinError::Unconfirmed => {
+            "The machine at that address cannot prove that it has your backups. Try another member's address, or try \
+             again when more machines are on."
+        }
+        JoinError::Revoked => "This computer was shut out of your backups.",
+        JoinError::Refused(_) | JoinError::BadAnswer(_) => "A machine of the club has refused that.",
+    };
+    Some(plain.into())
+}
+
+fn of_session(error: &SessionError) -> Option<String> {
+    let plain = match error {
+        SessionError::Join(error) => return of_join(error),
+        SessionError::Home(HomeError::Io { path, source }) => {
+            return because(&format!("Potluck cannot use {}.", human::path(path)), source);
+        }
+        SessionError::DeviceName { .. } => return as_it_is(error),
+        SessionError::Disconnected(error) if error.revoked => "This computer was shut out of your backups.",
+        SessionError::Disconnected(_) => "No machine of your club answers. Check this computer's connection.",
+        SessionError::Put(error) if error.is_for_space() => "The disks of the club are full.",
+        SessionError::OverQuota(_) | SessionError::TooLarge { .. } => "Your room is too small for that.",
+        SessionError::Ended(_) => "The club's founder has ended your backups, so they can only be read.",
+        SessionError::NotOwner => "That needs the 24 words of your recovery sheet.",
+        SessionError::OtherWords => {
+            "These are not the words of your recovery sheet. Is it the paper with the club's key?"
+        }
+        SessionError::OldNodes => "Too many machines run an old Potluck. Ask their owners to upgrade.",
+        SessionError::KeysUnchanged(_) => "The computer is shut out, but the keys have not changed yet. Do this again.",
+        SessionError::NotFound(_) => "Your backups do not have that.",
+        _ => return of_exit(error.exit()),
+    };
+    Some(plain.into())
+}
+
+fn of_obstacle(obstacle: &Obstacle) -> &'static str {
+    match obstacle {
+        Obstacle::Stopped => {
+            "This machine does not serve the club now, so it cannot hand its data over. Start it first."
+        }
+        Obstacle::Alone => "This is the club's only machine.",
+        Obstacle::CutOff => "This machine reaches no other one, so it cannot hand its data over.",
+        Obstacle::OnlyWayIn => {
+            "No other machine can be reached from outside. Another member must choose “Set the address” first."
+        }
+        Obstacle::Needed { up, all, .. } if up < all => {
+            "Too few machines with room would remain to keep all spare copies apart. Have all of them switched on first."
+        }
+        Obstacle::Needed { .. } => {
+            "Too few machines with room would remain to keep all spare copies apart. Have one more invited first."
+        }
+    }
+}
+
+#[cfg(feature = "embedded")]
+fn of_node(failure: potluck_node::control::Failure) -> Option<&'static str> {
+    use potluck_node::control::Failure;
+    Some(match failure {
+        Failure::Silent => STOPPED,
+        Failure::TooFewMachines => "Too few machines are on for that. Try again when more than half of them are.",
+        Failure::OldMachines => "Some machines run too old a Potluck for that. Ask their owners to upgrade.",
+        Failure::WrongKey => "These are not the words of the club's key.",
+        Failure::NoChoice => "This club cannot choose, as it has too many machines, or some with an old Potluck.",
+        Failure::InviterUnreachable => NO_INVITER,
+        Failure::InviteRefused => "This invitation has run out, was cancelled, or has been used. Ask for a new one.",
+        Failure::UnusableDisk => "Potluck cannot use that disk.",
+        Failure::SmallDisk => "That disk is too small for what this machine holds. Nothing was moved.",
+        Failure::Other => return None,
+    })
+}
+
+fn of_machine(error: &MachineError) -> Option<String> {
+    let plain = match error {
+        // Their causes follow in the chain. Another process has only prose.
+        MachineError::Session(_) | MachineError::Io(_) | MachineError::Profile(_) | MachineError::Process(_) => {
+            return None;
+        }
+        #[cfg(feature = "embedded")]
+        MachineError::Node(error) => of_node(error.kind)?,
+        MachineError::Step(what, cause) => return because(&what.plain, cause.as_ref()),
+        MachineError::Refused(message) | MachineError::Garbled(message) | MachineError::Unreached(message) => {
+            &message.plain
+        }
+        MachineError::CannotLeave(obstacle) => return Some(format!("{} Nothing was changed.", of_obstacle(obstacle))),
+        MachineError::NoAddress
+        | MachineError::NoBackupBefore
+        | MachineError::NotBegun
+        | MachineError::FounderGivesNothing
+        | MachineError::NothingSetUp
+        | MachineError::UnreadBackup => return as_it_is(error),
+        MachineError::WhichComputer(_) | MachineError::WhichBackup(_) => "That backup is not there any more.",
+        MachineError::RecoveryBegun => "A recovery was begun here, and must go on first.",
+        MachineError::RecoveryRuns => "Your files are still coming back. Pause that first.",
+        MachineError::NoRights(_) | MachineError::NoSudo(_) => {
+            "Giving space needs an administrator's password, and the system has not got it. Try again, or give no space \
+             for now."
+        }
+        MachineError::HasTimer => "An older Potluck's timer still makes the backups on this computer.",
+        MachineError::NoHome | MachineError::UnderSudo => "Start Potluck as the user whose files it is to keep.",
+        MachineError::NodeOfOtherCluster | MachineError::VaultOfOtherCluster(_) => {
+            "This computer belongs to another club. Nothing was changed."
+        }
+        MachineError::Joined | MachineError::OtherNode(_) => "This computer is in a club already.",
+        MachineError::NotInvited | MachineError::SpaceWithoutInvitation | MachineError::NoVaultYet => {
+            "That needs an invitation. Ask the club's founder for one."
+        }
+        MachineError::NoContainer => "The container “node” does not run. Start it, and try again.",
+        MachineError::NoNode => "This computer gives no space.",
+        MachineError::Stopped => STOPPED,
+        MachineError::DoesNotStart(_) | MachineError::ServiceDoesNotStart => {
+            "The part of Potluck that serves the club does not start."
+        }
+        MachineError::DoesNotStop(_) | MachineError::StartedOtherwise(_) => {
+            "The part of Potluck that serves the club cannot be stopped from here."
+        }
+        MachineError::Leaving(_) => "This machine is leaving the club, or has left it.",
+        MachineError::NoVaultChosen => "This computer has backups in several clubs, and none is chosen.",
+        MachineError::VaultRemains => "Not all backups are deleted yet, so this machine stays. Try again.",
+        MachineError::NotLeft => "This machine has not handed all its data over yet. Leave it on, and try again.",
+    };
+    Some(plain.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::Context;
+
+    use super::*;
+
+    #[test]
+    fn a_folder_that_cannot_be_written_is_named_with_its_cause() {
+        let denied = CopyError::Io("/mnt/My Passport".into(), ErrorKind::PermissionDenied.into());
+        let message = failure(&denied.into());
+        let plain = "Potluck cannot write to /mnt/My Passport. Your user lacks the permission. Choose another place.";
+        assert_eq!((&message.plain[..], message.has_details), (plain, true));
+    }
+
+    #[test]
+    fn a_refusal_stays_whole_and_unknown_prose_is_folded() {
+        let refusal = Message::plain("there is no folder Wedding 20240714");
+        assert_eq!(failure(&refusal.clone().into()), refusal);
+        assert_eq!(failure(&None::<()>.context(refusal.clone()).unwrap_err()), refusal);
+        let with_cause =
+            Err::<(), _>(io::Error::from(ErrorKind::StorageFull)).context(Message::plain("it is not saved"));
+        assert_eq!(failure(&with_cause.unwrap_err()).plain, "It is not saved. The disk is full.");
+        assert_eq!(failure(&anyhow::anyhow!("run 'potluck check'")), Message::folded("run 'potluck check'"));
+    }
+}

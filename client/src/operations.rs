@@ -1,0 +1,17 @@
+//! What a member can do, each in one place. The page and the terminal only ask, call one of these, and show the result.
+//!
+//! An operation is made from its request, and changes nothing until its `apply` or `run`. Before that it gives a
+//! preview. It reads no terminal and prints nothing, and it reaches this computer through `machine`.
+
+pub(crate) mod erase;
+#[cfg(feature = "embedded")]
+pub(crate) mod govern;
+#[cfg(feature = "embedded")]
+pub(crate) mod invite;
+#[cfg(feature = "embedded")]
+pub(crate) mod leave;
+pub(crate) mod selection;
+#[cfg(feature = "embedded")]
+pub(crate) mod space;
+#[cfg(feature = "embedded")]
+pub(crate) mod ways;

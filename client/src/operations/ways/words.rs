@@ -1,0 +1,230 @@
+//! Gets a vault that exists onto this computer: by its words, or by a code from another computer.
+
+use std::time::Duration;
+
+use potluck_engine::message::Message;
+use tokio::time::Instant;
+
+use super::Code;
+use super::guide::{Answer, Asker, Guide, Question, refuse};
+use crate::cluster::address::NodeAddress;
+use crate::cluster::join::JoinError;
+use crate::machine::error::MachineError;
+use crate::machine::host::{Host, Passphrase, refuse_sudo};
+use crate::machine::join::{PassphraseUse, protection};
+use crate::session::{Environment, Session, SessionError, State, VaultFolder};
+use crate::tasks::waiting;
+use crate::vault::keyfile::Protection;
+use crate::vault::keys::VaultSecret;
+use crate::vault::sheet::{RecoverySheet, SheetError};
+
+const WHERE_ELSE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
+the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";
+
+/// After this time, no further address from the DHT is dialled.
+const SEARCHING: Duration = Duration::from_secs(120);
+
+/// What a person has of a sheet.
+struct Paper {
+    secret: VaultSecret,
+    /// The whole sheet, if it names a machine.
+    sheet: Option<RecoverySheet>,
+    address: Option<NodeAddress>,
+    /// The addresses on the page's sheet, which serve if there is no other.
+    printed: Option<NodeAddress>,
+}
+
+fn address(answer: &Answer) -> Result<Option<NodeAddress>, MachineError> {
+    let typed = Some(answer.address.trim()).filter(|typed| !typed.is_empty());
+    typed.map(str::parse).transpose().or_else(refuse)
+}
+
+fn paper(answer: &Answer) -> Result<Paper, MachineError> {
+    let (secret, sheet) = match (answer.text.parse::<RecoverySheet>(), VaultSecret::from_words(&answer.text)) {
+        (Ok(sheet), _) => (sheet.secret.clone(), Some(sheet).filter(|sheet| !sheet.nodes.is_empty())),
+        (_, Ok(secret)) => (secret, None),
+        (Err(SheetError::Words(why)), _) | (_, Err(why)) => {
+            return Err(MachineError::Garbled(Message::plain(format!("the words cannot be read: {why}"))));
+        }
+    };
+    Ok(Paper { secret, sheet, address: address(answer)?, printed: printed_addresses(&answer.text) })
+}
+
+/// The addresses in the text of the page's sheet, one on a line between two of its headings (`page/web/questions.js`).
+fn printed_addresses(text: &str) -> Option<NodeAddress> {
+    let (_, rest) = text.split_once("Addresses of the club")?;
+    let lines = rest.lines().take_while(|line| !line.contains("To get the files back"));
+    let bare = lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
+    Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
+}
+
+/// Asks for the words once, and opens their vault with them. The `known` address serves if the user gives none.
+///
+/// The state may be an earlier one, if the newest cannot be read.
+pub(super) async fn open<G: Guide>(
+    host: Host<'_>,
+    asker: &Asker<'_, G>,
+    known: Option<NodeAddress>,
+) -> Result<(Session, State, Passphrase), G::Error> {
+    refuse_sudo()?;
+    let (vault, known) = (host.chosen_vault()?, host.environment.node.clone().or(known));
+    let need = match vault.needs_passphrase().map_err(MachineError::from)? {
+        Some(true) => Some(PassphraseUse::Opening),
+        _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
+    };
+    let passphrase = need.map(|need| asker.guide.passphrase(need, &vault, false)).transpose()?.flatten();
+    let words = || Question::Words { needs_address: known.is_none() && !vault.is_set_up() };
+    let mut paper = asker.until(words(), paper)?;
+    let (session, state) = loop {
+        let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
+        let environment = Environment { node, ..host.environment.clone() };
+        let trouble = match Box::pin(find_anywhere(
+            Host { environment: &environment, ..host },
+            &vault,
+            &paper,
+            &passphrase,
+        ))
+        .await
+        {
+            Ok(Some(found)) => break found,
+            Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
+            Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
+                let other = asker.after(Some(why.into()), words(), self::paper)?;
+                paper = Paper { address: other.address.or(paper.address), ..other };
+                continue;
+            }
+            Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
+                Some(MachineError::Unreached(Message::new(
+                    format!("No machine of your club answers. {WHERE_ELSE}."),
+                    format!(
+                        "no machine of your club answers ({last}). {WHERE_ELSE}, and 'potluck cluster status' lists it as \"open\""
+                    ),
+                )))
+            }
+            Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
+            Err(why) => return Err(MachineError::from(why).into()),
+        };
+        let may_repeat = environment.node.is_some() || paper.sheet.is_some() || environment.has_dht();
+        let read = |answer: &Answer| match address(answer)? {
+            None if !may_repeat => refuse("without an address, the club cannot be found"),
+            address => Ok(address),
+        };
+        paper.address = asker.after(trouble, Question::Address, read)?.or(paper.address);
+    };
+    host.words.get_or_init(|| paper.secret.clone());
+    vault.check_words(&paper.secret, session.now_ms()).map_err(MachineError::from)?;
+    Ok((session, state, passphrase))
+}
+
+/// Like [`find`], but looks on the DHT if the known addresses lead nowhere. The words cannot tell whether their club
+/// uses it.
+async fn find_anywhere(
+    host: Host<'_>,
+    vault: &VaultFolder,
+    paper: &Paper,
+    passphrase: &Passphrase,
+) -> Result<Option<(Session, State)>, SessionError> {
+    let first = Box::pin(find(host, vault, paper, passphrase)).await;
+    let is_lost =
+        matches!(first, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)));
+    if !is_lost || !host.environment.has_dht() {
+        return first;
+    }
+    let (over, mut tried) = (Instant::now() + SEARCHING, Vec::new());
+    while Instant::now() < over {
+        let hints = host.environment.hints(paper.secret.keys().vault().0);
+        let mut hints = waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await;
+        hints.retain(|hint| !tried.contains(hint));
+        if hints.is_empty() {
+            break;
+        }
+        // One at a time, since a stranger's club may answer sooner than the own one.
+        for hint in hints.into_iter().take_while(|_| Instant::now() < over) {
+            tried.push(hint.clone());
+            let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };
+            match Box::pin(find(Host { environment, ..host }, vault, paper, passphrase)).await {
+                Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
+                found => return found,
+            }
+        }
+    }
+    first
+}
+
+/// `None` if there is no address to try.
+async fn find(
+    host: Host<'_>,
+    vault: &VaultFolder,
+    Paper { secret, sheet, .. }: &Paper,
+    passphrase: &Passphrase,
+) -> Result<Option<(Session, State)>, SessionError> {
+    const WAIT: &str = "all machines to tell what they know of your backups";
+    let (environment, protection) = (host.environment, protection(passphrase));
+    if vault.is_set_up() {
+        vault.check_words(secret, (environment.clock)())?;
+        let session = host.open(vault, passphrase).await?;
+        session.unlock(secret.clone())?;
+        session.read_from_chosen().await;
+        let state = match waiting(host.observer, WAIT, session.state()).await {
+            // A thief's last head must not keep the owner out.
+            Err(why) => session.past().await.last_readable().await.ok_or(why)?,
+            state => state?,
+        };
+        return Ok(Some((session, state)));
+    }
+    let (session, found) = match sheet {
+        Some(sheet) => {
+            waiting(host.observer, WAIT, Session::recover(environment, vault.clone(), sheet, protection)).await?
+        }
+        None if environment.node.is_none() => return Ok(None),
+        None => {
+            let found = Session::recover_at(environment, vault.clone(), secret.clone(), protection);
+            waiting(host.observer, WAIT, found).await?
+        }
+    };
+    Ok(Some((session, found.state)))
+}
+
+/// Sets this computer up as the device of a code, unless it is that already.
+pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineError> {
+    refuse_sudo()?;
+    let (vault, environment) = (host.chosen_vault()?, host.environment);
+    let token = match code {
+        Code::Long(token) => *token,
+        Code::Short(short) => {
+            waiting(host.observer, "this computer's keys", Session::lengthen(environment, short)).await?
+        }
+    };
+    let joined = Box::pin(async {
+        match vault.is_set_up() {
+            true if vault.device()? == token.cert.device() => return Ok(()),
+            true => Session::succeed(environment, vault, &token, Protection::Bare).await?.0.close().await,
+            false => Session::join_vault(environment, vault, &token, Protection::Bare).await?.0.close().await,
+        }
+        Ok::<_, SessionError>(())
+    });
+    Ok(waiting(host.observer, "a machine to show your backups", joined).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_whole_text_of_the_pages_sheet_is_read() {
+        let script = include_str!("../../page/web/questions.js");
+        let start = script.find("heading(\"Potluck recovery sheet").unwrap();
+        let sheet = &script[start..start + script[start..].find("];").unwrap()];
+        let texts = Vec::from_iter(sheet.split('"').skip(1).step_by(2).filter(|text| text.contains(' ')));
+        let words = [["abandon"; 23].as_slice(), &["art"]].concat();
+        // Browsers copy a list with its numbers and bullets, or without them.
+        for (form, bullet) in [("X\n", ""), ("    N. X\n", "  • ")] {
+            let line = |(number, word): (u32, &&str)| form.replace('N', &number.to_string()).replace('X', word);
+            let list = String::from_iter((1..).zip(&words).map(line));
+            let addresses = format!("{bullet}nas.example.org\n{bullet}203.0.113.7:4702\n{bullet}");
+            let text = [&texts[..2], &[&list, texts[2], &addresses], &texts[3..]].concat().join("\n");
+            let read = paper(&Answer { text: text.into(), ..Answer::default() }).unwrap();
+            assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Resolves a machine's name, its id, or a unique prefix of that, from the command line.
+
+use std::fmt;
+use std::str::FromStr;
+
+use potluck_proto::id::{ID_LEN, NodeId};
+use potluck_proto::member::MemberTable;
+use potluck_proto::name::NodeName;
+use potluck_proto::text::bare;
+
+use crate::config::zone;
+
+/// Shortest prefix accepted. A shorter one too easily matches the wrong node.
+const LEAST: usize = 4;
+
+/// Digits shown of each candidate for an ambiguous prefix.
+const SHOWN: usize = 16;
+
+/// A node's name, or the first hexadecimal digits of its id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Which(String);
+
+/// Why a prefix does not identify a node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum WhichError {
+    #[error("give a machine's name, or {LEAST} to {} hexadecimal digits, the first of its id: \
+             see 'potluck cluster status'", 2 * ID_LEN)]
+    Digits,
+    #[error(
+        "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
+    )]
+    Unknown(Which),
+    #[error("{0} is a member, and this needs one of its machines: {1}")]
+    Member(Which, String),
+    #[error("{digits} may be {}: give more digits of its id", nodes.join(" or "))]
+    Ambiguous {
+        digits: Which,
+        /// The candidates, each with its id prefix and zone.
+        nodes: Vec<String>,
+    },
+}
+
+impl FromStr for Which {
+    type Err = WhichError;
+
+    fn from_str(text: &str) -> Result<Self, WhichError> {
+        let text = bare(text);
+        let whole = text.to_ascii_lowercase();
+        let is_id = (LEAST..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        if is_id {
+            Ok(Self(whole))
+        } else {
+            NodeName::new(text).map(|name| Self(name.as_str().into())).or(Err(WhichError::Digits))
+        }
+    }
+}
+
+impl fmt::Display for Which {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Which {
+    /// The whole id, if all of its digits were given.
+    pub(crate) fn whole(&self) -> Option<NodeId> {
+        self.0.parse().ok()
+    }
+
+    /// A member's name stands for no machine, because any machine may give itself that name.
+    fn unknown(&self, table: &MemberTable) -> WhichError {
+        let (own, labels) = (table.members().filter(|it| zone::same(it.cert.zone(), &self.0)), table.labels());
+        let own =
+            Vec::from_iter(own.filter_map(|it| Some(format!("{} {}", it.node().short(), labels.get(&it.node())?))));
+        if own.is_empty() {
+            WhichError::Unknown(self.clone())
+        } else {
+            WhichError::Member(self.clone(), own.join(", "))
+        }
+    }
+
+    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
+    pub(crate) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
+        let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
+        let named: Vec<NodeId> = table.electors().filter(is_named).collect();
+        let is_meant = |node: NodeId| {
+            let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
+            by_name || (self.0.len() >= LEAST && node.to_string().starts_with(&self.0))
+        };
+        let mut found = table.records().filter(|record| is_meant(record.node()));
+        let Some(first) = found.next() else { return Err(self.unknown(table)) };
+        let others: Vec<_> = found.collect();
+        if others.is_empty() {
+            return Ok(first.node());
+        }
+        let show = |id: NodeId, zone: &str| {
+            let mut digits = id.to_string();
+            digits.truncate(SHOWN.max(self.0.len() + 1));
+            format!("{digits} (zone {zone})")
+        };
+        let nodes = [first].into_iter().chain(others).map(|record| show(record.node(), record.cert.zone()));
+        Err(WhichError::Ambiguous { digits: self.clone(), nodes: nodes.collect() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use potluck_proto::cert::MemberCert;
+    use potluck_proto::key::SecretKey;
+    use potluck_proto::member::MemberRecord;
+    use potluck_proto::whereabouts::Whereabouts;
+
+    #[test]
+    fn digits_name_a_node_when_they_name_no_other() {
+        let cluster = SecretKey::from_seed(&[1; 32]);
+        let mut table = MemberTable::new(cluster.public().into());
+        let mut ids = Vec::new();
+        for seed in 2..40_u8 {
+            let key = SecretKey::from_seed(&[seed; 32]);
+            let cert = MemberCert::issue(&cluster, key.public().into(), "attic", 0, 0);
+            let record = MemberRecord {
+                cert,
+                generation: 1,
+                life: 1,
+                addresses: Vec::new(),
+                capacity: 1,
+                left: false,
+                leaving: false,
+                full: false,
+                fill: 0,
+                software: String::new(),
+            };
+            table.add_record(record.sign(&key));
+            ids.push(NodeId::from(key.public()));
+        }
+        for id in &ids {
+            assert_eq!(id.short().parse::<Which>().unwrap().find(&table), Ok(*id));
+            assert_eq!(id.to_string().to_uppercase().parse::<Which>().unwrap().whole(), Some(*id));
+        }
+        let of_member = "attic".parse::<Which>().unwrap().find(&table).unwrap_err().to_string();
+        assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
+        for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
+            let said = Whereabouts { name: name.parse().ok(), ..Whereabouts::default() };
+            table.add_whereabouts(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
+        }
+        assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
+        assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());
+        let (shared, error) = (ids[1], Which("twin".into()).find(&table).unwrap_err());
+        let text = error.to_string();
+        assert!(text.contains(&shared.short()) && text.contains("zone attic") && text.contains(" or "), "{text}");
+        let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));
+        let nobody =
+            nobody.into_iter().find(|digits| ids.iter().all(|id| !id.to_string().starts_with(digits))).unwrap();
+        let unknown: Which = nobody.parse().unwrap();
+        assert_eq!(unknown.find(&table), Err(WhichError::Unknown(unknown.clone())));
+        for wrong in ["", &"a".repeat(65)] {
+            assert_eq!(wrong.parse::<Which>(), Err(WhichError::Digits), "{wrong:?}");
+        }
+    }
+}

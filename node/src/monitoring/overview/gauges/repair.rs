@@ -1,0 +1,84 @@
+//! When repair will be done, in a few words for a dashboard's tile.
+
+use potluck_proto::id::ClusterId;
+use potluck_proto::short::Reason;
+use potluck_proto::text::gauges::{Gauges, label};
+use potluck_proto::verdict::{Answer, Overview, Stripes};
+
+/// The gauge's value, which gives the tile its colour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RepairStage {
+    Done = 0,
+    Pending = 1,
+    Stuck = 2,
+}
+
+pub(super) fn text(cluster: ClusterId, overview: &Overview) -> String {
+    let (stage, words) = outlook(&overview.stripes, overview.verdict.answer != Answer::Unknown);
+    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
+    let help = "When repair is done, in words. 0: it is done; 1: it runs or waits; 2: it lacks something.";
+    gauges.add("repair_info", help, [(label("text", &words), stage as u8)]);
+    gauges.into_text()
+}
+
+/// Reasons that need an operator come first in `stripes.short`, and then the wait for absent machines.
+fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
+    let Some(worst) = stripes.short.first() else {
+        // For some seconds after a machine has gone, the counts are from before that.
+        let is_done = is_known && stripes.unsurveyed == 0 && stripes.whole == stripes.total();
+        return if is_done {
+            (RepairStage::Done, "It is done".into())
+        } else {
+            (RepairStage::Pending, "Still counting".into())
+        };
+    };
+    let is_running = stripes.short.iter().any(|short| short.reason() == Reason::Repairing);
+    let lack = match worst.reason() {
+        Reason::Repairing => return (RepairStage::Pending, format!("Within {}", at_most(stripes.repairing_ms))),
+        Reason::Away => {
+            let what = if is_running { "The rest begins" } else { "It begins" };
+            return (RepairStage::Pending, format!("{what} within {}", at_most(worst.wait_ms)));
+        }
+        Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
+        Reason::Full | Reason::Quota => "It lacks room",
+        Reason::Malformed => "Some files must be stored again",
+        Reason::Unknown => "This node is too old to say",
+    };
+    (RepairStage::Stuck, lack.into())
+}
+
+/// Coarse, since Prometheus keeps a series for each text.
+fn at_most(ms: u64) -> String {
+    let (number, unit) = match ms.div_ceil(60_000).max(1) {
+        minutes @ ..=5 => (minutes, "minute"),
+        minutes @ ..=50 => (minutes.next_multiple_of(10), "minute"),
+        minutes @ ..=2880 => (minutes.div_ceil(60), "hour"),
+        minutes => (minutes.div_ceil(1440), "day"),
+    };
+    format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::short;
+    use potluck_proto::wire::Short;
+
+    use super::*;
+
+    #[test]
+    fn a_repair_that_waits_says_when_it_begins_or_what_it_lacks() {
+        let words = |reasons: &[Reason]| {
+            let short =
+                |reason: &Reason| Short { reason: (*reason).into(), stripes: 1, bytes: 1, wait_ms: 250_000_000 };
+            let short = short::sum(&Vec::from_iter(reasons.iter().map(short)));
+            outlook(&Stripes { short, repairing_ms: 700_000, ..Stripes::default() }, true).1
+        };
+        assert_eq!(words(&[]), "It is done");
+        assert_eq!(words(&[Reason::Repairing]), "Within 20 minutes");
+        assert_eq!(words(&[Reason::Away]), "It begins within 3 days");
+        assert_eq!(words(&[Reason::Repairing, Reason::Away]), "The rest begins within 3 days");
+        assert_eq!(words(&[Reason::Away, Reason::Full]), "It lacks room");
+        assert_eq!(outlook(&Stripes::default(), false).1, "Still counting");
+        assert_eq!(outlook(&Stripes { unsurveyed: 1, ..Stripes::default() }, true).1, "Still counting");
+    }
+}
