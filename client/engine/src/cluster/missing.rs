@@ -113,16 +113,27 @@ impl Cluster {
         self.members().is_down(node) || self.calls.is_unreached(node)
     }
 
+    /// What each member holds of at most [`ASKED_AT_ONCE`] stripes. A member that does not answer joins the `silent`
+    /// ones, which are not waited for again.
+    pub(super) async fn holdings_of_members(
+        &self,
+        stripes: &[StripeId],
+        silent: &mut BTreeSet<NodeId>,
+    ) -> Vec<(NodeId, Vec<wire::Holding>)> {
+        let members = self.members().view().holders();
+        let nodes = Vec::from_iter(members.iter().copied().filter(|node| !silent.contains(node)));
+        let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, stripes, None).await) });
+        let replies: Vec<_> = asked.buffer_unordered(SEARCHES).collect().await;
+        silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
+        replies.into_iter().filter_map(|(node, holdings)| Some((node, holdings?))).collect()
+    }
+
     async fn missing_without(&self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
-        let (members, mut missing) = (self.members().view().holders(), MissingStripes { silent, ..Default::default() });
+        let mut missing = MissingStripes { silent, ..Default::default() };
         for some in stripes.chunks(ASKED_AT_ONCE) {
-            // A node that has timed out is not waited for again.
-            let nodes: Vec<NodeId> = members.iter().copied().filter(|node| !missing.silent.contains(node)).collect();
-            let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, some, None).await) });
             let mut found = vec![(BTreeSet::new(), 0); some.len()];
-            for (node, holdings) in asked.buffer_unordered(SEARCHES).collect::<Vec<_>>().await {
-                missing.silent.extend(holdings.is_none().then_some(node));
-                for ((shards, needed), holding) in found.iter_mut().zip(holdings.unwrap_or_default()) {
+            for (_, holdings) in self.holdings_of_members(some, &mut missing.silent).await {
+                for ((shards, needed), holding) in found.iter_mut().zip(holdings) {
                     shards.extend(holding.live.into_iter().chain(holding.trash).take(SHARDS_LIMIT));
                     *needed = (holding.needed as usize).max(*needed);
                 }

@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::stream::{self, StreamExt};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SHARDS_LIMIT;
 
 use crate::cluster::Cluster;
-use crate::cluster::headers::SEARCHES;
 use crate::cluster::missing::ASKED_AT_ONCE;
 
 /// Where the shards of some stripes are.
@@ -48,12 +46,9 @@ impl Cluster {
         let silent = members.iter().copied().filter(|node| self.is_away(node)).collect();
         let mut found = Locations { silent, may_fail: Some(SHARDS_LIMIT), ..Locations::default() };
         for some in stripes.chunks(ASKED_AT_ONCE) {
-            let nodes = Vec::from_iter(members.iter().copied().filter(|node| !found.silent.contains(node)));
-            let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, some, None).await) });
             let mut holders = vec![StripeHolders::default(); some.len()];
-            for (node, holdings) in asked.buffer_unordered(SEARCHES).collect::<Vec<_>>().await {
-                found.silent.extend(holdings.is_none().then_some(node));
-                let held = holders.iter_mut().zip(holdings.unwrap_or_default()).filter(|(_, it)| !it.live.is_empty());
+            for (node, holdings) in self.holdings_of_members(some, &mut found.silent).await {
+                let held = holders.iter_mut().zip(holdings).filter(|(_, it)| !it.live.is_empty());
                 for (stripe, holding) in held {
                     let indices = BTreeSet::from_iter(holding.live.into_iter().take(SHARDS_LIMIT));
                     *found.shards.entry(node).or_default() += indices.len() as u64;
