@@ -90,6 +90,13 @@ impl FromStr for NodeName {
     }
 }
 
+/// Whether a name has only letters, digits, hyphens and underscores.
+pub(crate) fn is_one_word(name: &str) -> bool {
+    // Unicode counts some quotation marks as letters.
+    let is_letter = |it: char| it.is_alphanumeric() && !QUOTES.contains(it) && !APOSTROPHES.contains(it);
+    !name.is_empty() && name.chars().all(|it| is_letter(it) || "-_".contains(it))
+}
+
 fn is_printable(letter: char) -> bool {
     // Unicode counts fillers, variation selectors and the blank of Braille as letters, marks or symbols.
     let is_empty = matches!(u32::from(letter), 0x34f | 0x115f | 0x1160 | 0x17b4 | 0x17b5 | 0x2800 | 0x3164 | 0xffa0)

@@ -26,7 +26,7 @@ pub use self::quorums::MissingQuorum;
 pub use self::stripes::{SPARES, Stripes};
 #[doc(hidden)]
 pub use self::wording::{Advice, Cure, Wording};
-use self::words::Reader;
+use self::words::{Reader, ReadingPlace};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
 use crate::ring::Ring;
@@ -140,7 +140,7 @@ impl ClusterJudgement {
         Self::with_wording(table, ring, replies, narrowest).0
     }
 
-    /// The same, and the overview's verdict in its parts.
+    /// The same, and the overview's verdict in its parts, as a dashboard shows it.
     #[must_use]
     pub fn with_wording<'a>(
         table: &MemberTable,
@@ -153,7 +153,7 @@ impl ClusterJudgement {
         let by_vault = findings.iter().map(|(vault, found)| (*vault, words::verdict(&cluster, found))).collect();
         let found = Findings::worst(findings.into_values());
         let vaults_without_quorum = found.without_quorum.len();
-        let wording = words::wording(&cluster, &found, Reader::OPERATOR);
+        let wording = words::wording(&cluster, &found, Reader { owns: false, place: ReadingPlace::Dashboard });
         (Self { overview: Overview::with(cluster, found), by_vault, vaults_without_quorum }, wording)
     }
 }
@@ -184,8 +184,8 @@ impl MemberVerdict {
         let owns = own.is_some();
         let found = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
         Self {
-            at_terminal: words::wording(&cluster, &found, Reader { owns, is_on_page: false }),
-            on_page: words::wording(&cluster, &found, Reader { owns, is_on_page: true }),
+            at_terminal: words::wording(&cluster, &found, Reader { owns, place: ReadingPlace::Terminal }),
+            on_page: words::wording(&cluster, &found, Reader { owns, place: ReadingPlace::MemberPage }),
         }
     }
 }
@@ -243,7 +243,9 @@ impl Overview {
     ) -> Option<Verdict> {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
         let own = cluster.by_vault(None).into_iter().find(|(other, _)| *other == vault);
-        own.map(|(_, found)| words::wording(&cluster, &found, Reader { owns: true, is_on_page: false }).into())
+        own.map(|(_, found)| {
+            words::wording(&cluster, &found, Reader { owns: true, place: ReadingPlace::Terminal }).into()
+        })
     }
 }
 

@@ -29,7 +29,9 @@ async function becomes(answer, holds = () => true) {
     const cluster = await attic.api("cluster");
     assert(cluster.verdict.answer === answer && holds(cluster), JSON.stringify(cluster));
     await live.evaluate("refresh()");
-    assert.equal(await live.textContent(`.${answer} #answer`, { timeout: 1000 }), cluster.verdict.text);
+    // As a headline, a name of one word has no quotes.
+    const headline = cluster.verdict.text.replace(/(["'])([\w-]+)\1/g, "$2");
+    assert.equal(await live.textContent(`.${answer} #answer`, { timeout: 1000 }), headline);
     assert.deepEqual((await attic.api("status")).verdict, cluster.verdict);
     shape({ cluster, activity: await attic.api("activity") }).forEach((path) => realShape.add(path));
   });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::MemberTable;
 use crate::human::harmless;
 use crate::id::NodeId;
-use crate::name::NodeName;
+use crate::name::{NodeName, is_one_word};
 
 impl MemberTable {
     /// The name that a node gives itself. A sentence for people takes its [label](Self::labels) instead.
@@ -18,13 +18,22 @@ impl MemberTable {
     /// id of a node without a name.
     #[must_use]
     pub fn labels(&self) -> BTreeMap<NodeId, String> {
+        self.labels_by(NodeName::quoted)
+    }
+
+    /// The same, but a name of one word has no quotes. Any other name could pass for a part of the sentence around it.
+    pub(crate) fn word_labels(&self) -> BTreeMap<NodeId, String> {
+        self.labels_by(|name| if is_one_word(name.as_str()) { name.as_str().into() } else { name.quoted() })
+    }
+
+    fn labels_by(&self, show: impl Fn(&NodeName) -> String) -> BTreeMap<NodeId, String> {
         let mut bearers = BTreeMap::<String, usize>::new();
         for name in self.records.keys().filter_map(|node| self.named(node)) {
             *bearers.entry(name.likeness()).or_default() += 1;
         }
         let label = |node: &NodeId| match self.named(node) {
-            Some(name) if bearers.get(&name.likeness()) == Some(&1) => name.quoted(),
-            Some(name) => format!("{} ({})", name.quoted(), node.short()),
+            Some(name) if bearers.get(&name.likeness()) == Some(&1) => show(name),
+            Some(name) => format!("{} ({})", show(name), node.short()),
             None => node.short(),
         };
         self.records.keys().map(|node| (*node, label(node))).collect()

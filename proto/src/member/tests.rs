@@ -50,6 +50,20 @@ fn labels_tell_alike_names_apart() {
 }
 
 #[test]
+fn only_a_name_of_one_word_goes_without_quotes() {
+    let mut table = empty();
+    let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb"];
+    for (number, name) in (2..).zip(names) {
+        let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
+        table.add_record(record(number, 1));
+        table.add_whereabouts(said.sign(table.cluster(), 1, &node(number)));
+    }
+    let labels = table.word_labels();
+    let shown = [2, 3, 4, 5, 6].map(|number| labels[&NodeId::from(node(number).public())].as_str());
+    assert_eq!(shown, ["anns-nas_2", "Büro", "\"barn is back\"", "\"up.\"", "\"a\\ʺb\""]);
+}
+
+#[test]
 fn records_round_trip_and_the_newest_holds() {
     let old = record(2, 1);
     let decoded = SignedRecord::decode(old.as_bytes()).unwrap();

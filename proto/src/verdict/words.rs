@@ -9,6 +9,7 @@ use super::wording::{Advice, Cure, Wording};
 use super::{Answer, Stripes, Verdict};
 use crate::human::{many, rough};
 use crate::id::{NodeId, VaultId};
+use crate::name::is_one_word;
 use crate::quorum::HEAD_REPLICAS_LIMIT;
 use crate::short::Reason;
 
@@ -25,12 +26,23 @@ const SHUT: &str = "no machine that is up can be reached from outside its home, 
 pub(super) struct Reader {
     /// The findings are about the reader's own vault.
     pub owns: bool,
+    pub place: ReadingPlace,
+}
+
+/// Where a verdict is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadingPlace {
+    Terminal,
+    /// The terminal's sentences as a headline, where a name of one word has no quotes.
+    Dashboard,
     /// The reader has no terminal, and knows neither ids nor zones nor vaults.
-    pub is_on_page: bool,
+    MemberPage,
 }
 
 impl Reader {
-    pub(super) const OPERATOR: Self = Self { owns: false, is_on_page: false };
+    fn is_on_page(self) -> bool {
+        self.place == ReadingPlace::MemberPage
+    }
 }
 
 struct Case<'a> {
@@ -42,7 +54,7 @@ struct Case<'a> {
 
 /// The verdict for whoever runs the cluster.
 pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
-    wording(cluster, found, Reader::OPERATOR).into()
+    wording(cluster, found, Reader { owns: false, place: ReadingPlace::Terminal }).into()
 }
 
 /// The first rule that applies gives the verdict.
@@ -94,7 +106,7 @@ pub(super) fn wording(cluster: &Cluster<'_>, found: &Findings, reader: Reader) -
 
 impl Case<'_> {
     fn advise(&self, at_terminal: &str, on_page: &str) -> Advice {
-        Advice { text: if self.reader.is_on_page { on_page } else { at_terminal }.into(), cure: None }
+        Advice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), cure: None }
     }
 
     fn bring_back(&self) -> Advice {
@@ -126,11 +138,11 @@ impl Case<'_> {
         // A machine that is away may still have the rest.
         let fate = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
-            0 if self.reader.is_on_page && self.cluster.away.is_empty() => {
+            0 if self.reader.is_on_page() && self.cluster.away.is_empty() => {
                 format!("if one machine fails, {amount} {fate}")
             }
             0 => format!("if one more machine fails, {amount} {fate}"),
-            _ if self.reader.is_on_page => format!("if two more machines fail, {amount} {fate}"),
+            _ if self.reader.is_on_page() => format!("if two more machines fail, {amount} {fate}"),
             _ => format!("one more machine may fail, after that {amount} {fate}"),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
@@ -178,12 +190,12 @@ impl Case<'_> {
             // All machines have a shard: one has left a stripe that was as wide as the cluster.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
             (Some(_), _) => Some("but repair cannot go on".into()),
-            (None, Some(repair)) if self.reader.is_on_page => Some(repair),
+            (None, Some(repair)) if self.reader.is_on_page() => Some(repair),
             (None, repair) => repair.map(|repair| format!("and {repair}")),
         };
         let margin = match self.away() {
             Some(away) => format!("{away}; {} more may fail.", number(spare as usize)),
-            None if self.reader.is_on_page => {
+            None if self.reader.is_on_page() => {
                 format!("Your backups survive the loss of {}.", counted(spare as usize, "machine"))
             }
             None => format!("Any {} may fail.", counted(spare as usize, "machine")),
@@ -241,11 +253,14 @@ impl Case<'_> {
 
     /// A sentence about the zones that must not fail as a whole, if there are any.
     fn zones(&self) -> String {
-        let zones = self.found.vital.iter().map(|zone| format!("'{}'", zone.escape_debug()));
+        let zones = self.found.vital.iter().map(|zone| match self.reader.place {
+            ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
+            _ => format!("'{}'", zone.escape_debug()),
+        });
         let which = match self.found.vital.len() {
             0 => return String::new(),
-            1 if self.reader.is_on_page => "the home",
-            _ if self.reader.is_on_page => "one of the homes",
+            1 if self.reader.is_on_page() => "the home",
+            _ if self.reader.is_on_page() => "one of the homes",
             1 => "the zone",
             _ => "one of the zones",
         };
@@ -261,7 +276,7 @@ impl Case<'_> {
         let whose = if self.reader.owns || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
             String::new()
         } else {
-            format!(" of {}", counted(quorums.len(), if self.reader.is_on_page { "member" } else { "vault" }))
+            format!(" of {}", counted(quorums.len(), if self.reader.is_on_page() { "member" } else { "vault" }))
         };
         let verb = if lacking == 1 { "is" } else { "are" };
         let names = self.names(&away);
@@ -354,7 +369,7 @@ impl Case<'_> {
             bytes => rough(bytes),
         };
         match amount.vaults.len() {
-            _ if self.reader.is_on_page => bytes,
+            _ if self.reader.is_on_page() => bytes,
             0 => bytes,
             vaults => format!("{bytes} of {}", counted(vaults, "vault")),
         }
@@ -365,7 +380,7 @@ impl Case<'_> {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.owner_name(vault) {
             Some(name) => name.escape_debug().to_string(),
-            None if self.reader.is_on_page => "another member".into(),
+            None if self.reader.is_on_page() => "another member".into(),
             None => format!("the vault {}", vault.short()),
         };
         let owners: BTreeSet<String> = amount.vaults.iter().map(owner).collect();
@@ -382,11 +397,13 @@ impl Case<'_> {
     }
 
     fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
-        let label = |node: &NodeId| match self.reader.is_on_page {
-            true => self.cluster.table.plain_label(node),
-            false => self.cluster.labels.get(node).cloned().unwrap_or_else(|| node.short()),
+        let table = self.cluster.table;
+        let labels = match self.reader.place {
+            ReadingPlace::MemberPage => return list(nodes.into_iter().map(|node| table.plain_label(node)).collect()),
+            ReadingPlace::Dashboard => &table.word_labels(),
+            ReadingPlace::Terminal => &self.cluster.labels,
         };
-        list(nodes.into_iter().map(label).collect())
+        list(nodes.into_iter().map(|node| labels.get(node).cloned().unwrap_or_else(|| node.short())).collect())
     }
 }
 

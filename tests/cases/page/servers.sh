@@ -40,7 +40,7 @@ case_five_servers_get_a_mounted_vault_and_a_dashboard() {
     eventually says 'The alerts are at'
     url=$(grep -m1 -oE '^http://127.0.0.1:[0-9]+/$' "$here.said")
     at 5 systemctl stop potluck-node
-    eventually eval "curl -sf ${url}panels/900 | grep 'm5.\" is away'"
+    eventually eval "curl -sf ${url}panels/900 | grep 'm5 is away'"
     kill "$(pgrep --pgroup 0 --full '^[^ ]*potluck dashboard')"
     wait $!
 

@@ -101,12 +101,16 @@ impl Watch {
     fn all_say(&self, answer: &str, words: &str, paging: &[&str]) {
         println!("{answer}: {words}");
         let since = Instant::now();
-        let agrees = |is_the_answer: bool, said: &str| {
+        let agrees_without = |quotes: &[char], is_the_answer: bool, said: &str| {
             let said = Vec::from_iter(said.split_whitespace()).join(" ");
             let verdict = text(&json(self.page, "/api/v1/cluster")?["verdict"]["text"]);
-            ensure!(is_the_answer && verdict.contains(words) && said.contains(&verdict), "{said}\nthe API: {verdict}");
+            let is_same = said.contains(&verdict.replace(quotes, ""));
+            ensure!(is_the_answer && verdict.contains(words) && is_same, "{said}\nthe API: {verdict}");
             Ok(())
         };
+        let agrees = |is_the_answer, said: &str| agrees_without(&[], is_the_answer, said);
+        // In the metrics, a name of one word has no quotes.
+        let agrees_plainly = |is_the_answer, said: &str| agrees_without(&['"', '\''], is_the_answer, said);
         let command = |client: &Client, words: &[&str]| {
             let done = client.run(words)?;
             agrees((done.code == Some(0)) == (answer == "yes"), &(done.out + &done.err))
@@ -123,20 +127,20 @@ impl Watch {
             ("/api/v1/cluster", &|| api("/api/v1/cluster")),
             ("/metrics/cluster", &|| {
                 let (_, page) = get(self.page, "/metrics/cluster")?;
-                agrees(page.contains(&format!("answer=\"{answer}\"}} 1\n")), &page.replace("\\\"", "\""))
+                agrees_plainly(page.contains(&format!("answer=\"{answer}\"}} 1\n")), &page)
             }),
             ("dashboard", &|| {
                 let shown = self.panel("Is the stored data safe?")?;
                 assert_eq!(shown.len(), 1, "{shown:?}");
                 let rank: usize = text(&shown[0]["value"][1]).parse()?;
-                agrees(RANKS[rank] == answer, &text(&shown[0]["metric"]["text"]))
+                agrees_plainly(RANKS[rank] == answer, &text(&shown[0]["metric"]["text"]))
             }),
             ("alerts", &|| {
                 // Silence counts only once the rules have seen this verdict.
                 let seen = self.prometheus.query(&format!("potluck:verdict{{answer=\"{answer}\"}}"))?;
                 let seen = text(&seen.first().context("the rules see another answer")?["metric"]["text"]);
                 let described = self.pages(paging)?;
-                agrees(true, if paging.is_empty() { &seen } else { &described })
+                agrees_plainly(true, if paging.is_empty() { &seen } else { &described })
             }),
         ];
         std::thread::scope(|scope| {

@@ -11,7 +11,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::shares::{Account, Shares};
 use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
-use potluck_proto::verdict::{Answer, Member, Overview};
+use potluck_proto::verdict::{Answer, Member, Overview, Verdict};
 
 use crate::core::Core;
 use crate::core::overview::Gathered;
@@ -26,11 +26,25 @@ impl Core {
         let last = self.look();
         let table = &last.view.table;
         text(table.cluster(), &last.overview, last.vaults_without_quorum, last.at.elapsed())
+            + &headline(&last)
             + &shares(table, &last.shares)
             + &backups(&last)
             + &machines::text(&last)
             + &repair::text(table.cluster(), &last.overview)
     }
+}
+
+/// The verdict in words.
+fn headline(last: &Gathered) -> String {
+    let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &last.view.table.cluster().short()));
+    let verdict = last.wording.clone().map_or_else(|| last.overview.verdict.clone(), Verdict::from);
+    let words = label("text", &line(&verdict.text)).and("advice", &line(verdict.advice.as_deref().unwrap_or_default()));
+    gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
+    gauges.into_text()
+}
+
+fn line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// How each member's backups stand. Vaults that have been ended, or whose members have left, are not among them.
@@ -42,7 +56,7 @@ fn backups(last: &Gathered) -> String {
     let vaults = || {
         last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(NAMED_VAULTS).map(|(vault, verdict)| {
             let name = table.owner_name(vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
-            (label("vault", &vault.short()).and("member", &name.replace(char::is_control, " ")), vault, verdict)
+            (label("vault", &vault.short()).and("member", &line(&name)), vault, verdict)
         })
     };
     let times = vaults().map(|(named, vault, _)| (named, last.backed_up_ms.get(vault).map_or(0, |ms| ms / 1000)));
@@ -68,9 +82,7 @@ fn backups(last: &Gathered) -> String {
 /// Whose each vault is, and the accounts. An account goes by its first vault, since names need not differ.
 fn shares(table: &MemberTable, shares: &Shares) -> String {
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
-    let named = |vault: &VaultId, name: &str| {
-        label("vault", &vault.short()).and("member", &name.replace(char::is_control, " "))
-    };
+    let named = |vault: &VaultId, name: &str| label("vault", &vault.short()).and("member", &line(name));
     let owned = table
         .vaults()
         .map(VaultCert::vault)
@@ -93,11 +105,8 @@ pub(super) fn plain_name(member: &Member) -> String {
 fn text(cluster: ClusterId, overview: &Overview, vaults_without_quorum: usize, age: Duration) -> String {
     let Overview { verdict, stripes, vaults, members, .. } = overview;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &cluster.short()));
-    let line = |text: &str| text.replace(char::is_control, " ");
     let answers = Answer::ALL.map(|answer| (label("answer", answer.name()), u64::from(answer == verdict.answer)));
     gauges.add("verdict", "Whether the data is safe: 1 for the answer that holds.", answers);
-    let words = label("text", &line(&verdict.text)).and("advice", &line(verdict.advice.as_deref().unwrap_or_default()));
-    gauges.add("verdict_info", "The verdict in words, and what to do.", [(words, 1)]);
     gauges.one("spare_shards_min", "Shards that the weakest stripe may still lose.", verdict.may_fail);
     gauges.one("majority", "1 if more than half of the ring answers.", u64::from(overview.majority));
     let help = "Vaults that can save no backup, because too few of their head replicas answer.";
