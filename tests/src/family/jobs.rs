@@ -122,7 +122,8 @@ impl Family {
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
         self.with(self.laptop.owner.clone(), async |session| {
             let (mut guard, state) = (Guarded::of(session), session.state().await?);
-            guard.search(session, &state, Duration::from_secs(2)).await;
+            // The deletion is found in under half a second, and the walk of all trees takes about two.
+            guard.search(session, &state, Duration::from_secs(1)).await;
             ensure!(!guard.searched && guard.unchecked.len() == 1 && !guard.large_deletions.is_empty(), "{guard:?}");
             Ok(())
         })
