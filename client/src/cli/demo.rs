@@ -92,6 +92,7 @@ pub(super) async fn run(demo: Demo, screen: &Screen) -> anyhow::Result<ExitCode>
             Err(why) = watching::watch(&mut nodes, screen), if !screen.json => screen.note(format!("{why:#}")),
         }
         crate::cli::signalled().await;
+        watching::unmount(&nodes, &home(&nodes, LAST), screen).await;
     }
     nodes.end().await;
     code

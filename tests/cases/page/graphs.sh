@@ -80,11 +80,11 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
 demo_url() { grep -A1 '^The dashboard' told | grep -oE 'http://127.0.0.1:[0-9]+/'; }
 
 case_the_demo_that_stays_begins_well_and_shows_a_loss_and_its_repair() {
-    local url demo
-    needs node prometheus curl jq "${CHROMIUM:-chromium}"
+    local url demo folder
+    needs mounts node prometheus curl jq "${CHROMIUM:-chromium}"
     mkdir goods
     head -c 3M /dev/urandom >goods/noise
-    TMPDIR=$here potluck demo --keep goods >told &
+    TMPDIR=$here potluck demo --keep goods >told 2>warned &
     demo=$!
     WITHIN=200 eventually eval "demo_url || ! kill -0 $demo"
     url=$(demo_url)
@@ -97,6 +97,16 @@ case_the_demo_that_stays_begins_well_and_shows_a_loss_and_its_repair() {
     agrees Stripes 'tower went' 'The ring' '11 of 12'
     potluck dashboard >second &
     eventually eval "curl -sf \"\$(<second)panels/900\" | grep attic"
+    eventually grep 'is dead.*Is the data safe?' told
+
+    # The end deletes nothing through a mount: it ends the vault's, and spares a stranger.
+    folder=$(dirname "$POTLUCK_HOME")
+    mkdir "$folder"/{vault,other}
+    potluck mount --daemon "$folder/vault"
+    mount --bind goods "$folder/other"
     kill "$demo"
     wait "$demo"
+    ends 1 grep -F "$folder/vault" /proc/self/mountinfo
+    [ -s goods/noise ]
+    grep 'other is still mounted' warned
 }

@@ -78,6 +78,8 @@ impl Goods {
 
     /// Stores everything in one commit.
     pub(super) async fn store(&self, session: &Session, progress: &Arc<Progress>) -> anyhow::Result<Stored> {
+        let stored_ns = (session.now_ms() as i64).saturating_mul(1_000_000);
+        let meta = || Meta { mode: 0o644, mtime_ns: stored_ns };
         let mut writer = session.writer().await?;
         let mut stored = Stored { files: BTreeMap::new(), left_out: 0 };
         for found in self.folder.iter().flat_map(|folder| Walk::for_copy(folder, &self.exclude)) {
@@ -104,7 +106,7 @@ impl Goods {
                 }
             };
             let (source, seen) = Hashed::new(file);
-            match writer.put_file(key.clone(), Meta::default(), source, progress).await {
+            match writer.put_file(key.clone(), meta(), source, progress).await {
                 Ok(_) => stored.files.insert(key, seen.of_all()),
                 Err(SessionError::Source(_)) => {
                     stored.left_out += 1;
@@ -118,7 +120,7 @@ impl Goods {
             let noise =
                 Noise { source: Hasher::new().update(session.vault_id().as_bytes()).finalize_xof(), left: GENERATED };
             let (source, seen) = Hashed::new(noise);
-            writer.put_file(key.clone(), Meta::default(), source, progress).await?;
+            writer.put_file(key.clone(), meta(), source, progress).await?;
             stored.files.insert(key, seen.of_all());
         }
         if stored.files.is_empty() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use potluck_engine::os::mount_table;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::identity;
 use potluck_node::membership::invites::{Invite, Mark};
@@ -76,12 +77,21 @@ pub(super) struct Nodes {
     folder: Folder,
 }
 
-/// A folder that is removed on drop.
+/// A folder that is removed on drop, unless something is mounted in it. The removal would delete that mount's files.
 struct Folder(PathBuf);
+
+impl Folder {
+    fn mounts(&self) -> Vec<PathBuf> {
+        let Ok(folder) = self.0.canonicalize() else { return Vec::new() };
+        mount_table::all().into_iter().map(|mount| mount.path).filter(|path| path.starts_with(&folder)).collect()
+    }
+}
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
+        if self.mounts().is_empty() {
+            let _ = std::fs::remove_dir_all(&self.0);
+        }
     }
 }
 
@@ -136,6 +146,11 @@ impl Nodes {
     /// The folder that holds all of the demo's data.
     pub(super) fn folder(&self) -> &Path {
         &self.folder.0
+    }
+
+    /// What is mounted in that folder.
+    pub(super) fn mounts(&self) -> Vec<PathBuf> {
+        self.folder.mounts()
     }
 
     fn settings(&self) -> Settings {

@@ -191,9 +191,6 @@ Kill a node as it says below, and watch the repair. The mount goes on working:
   potluck cluster status
   potluck dashboard
 
-Before you end the demo:
-  potluck umount {folder}/vault
-
 Another node, from an invite:
   potluck node join --data {folder}/node-13 --listen 127.0.0.1:0 --http off --name yard --run \\
     {node_token}

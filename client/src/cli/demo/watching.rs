@@ -7,17 +7,23 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::check::Census;
 use super::nodes::Nodes;
 use super::{NAMES, SCHEME, VAULT, await_repair};
+use crate::cli::cluster::verdict::painted;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, Scrape};
+use crate::human;
 use crate::os::Group;
 use crate::session::Home;
 
 const INTERVAL: Duration = Duration::from_secs(3);
+
+/// With too many nodes dead, a mount would wait minutes for its last upload.
+const UNMOUNT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Waits until the revived nodes have their shards, and gives the vault a member and a backup.
 pub(super) async fn prepare(nodes: &mut Nodes, home: &Home, screen: &Screen) -> anyhow::Result<()> {
@@ -44,6 +50,23 @@ async fn run(words: &[&str], paths: &[&Path]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Ends the mounts in the demo's folder while the nodes still answer, or says why the folder stays.
+pub(super) async fn unmount(nodes: &Nodes, home: &Home, screen: &Screen) {
+    for mount in nodes.mounts() {
+        // The mount table tells below whether this has worked.
+        let _ = timeout(UNMOUNT_DEADLINE, run(&["umount", "--home"], &[home.path(), &mount])).await;
+    }
+    for mount in nodes.mounts() {
+        screen.warn(format!(
+            "{} is still mounted, so {} is not deleted. Close the programs that use the mount, and run \
+             'fusermount3 -u {}'. Only then delete the folder",
+            human::path(&mount),
+            human::path(nodes.folder()),
+            human::shell_word(&mount)
+        ));
+    }
+}
+
 /// Runs until it fails.
 pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<()> {
     let (buttons, mut pressed) = mpsc::channel(1);
@@ -62,17 +85,18 @@ pub(super) async fn watch(nodes: &mut Nodes, screen: &Screen) -> anyhow::Result<
     while let Some(button) = pressed.recv().await {
         // The founder stays, since it is the one that is scraped.
         let last = nodes.alive().into_iter().rfind(|node| *node != nodes.founder());
-        match (button, last) {
-            (DemoButton::Kill, None) => {}
+        let news = match (button, last) {
+            (DemoButton::Kill, None) => "The last node stays, as the dashboard watches through it.".into(),
             (DemoButton::Kill, Some(node)) => {
                 nodes.kill(&[node]).await?;
-                screen.line(format!("{} is dead. 'potluck cluster status' follows the repair.", nodes.label(node)))?;
+                format!("{} is dead, and its disk is wiped.", nodes.label(node))
             }
             (DemoButton::Revive, _) => {
                 nodes.revive().await?;
-                screen.line("All nodes run again.")?;
+                "All nodes run again.".into()
             }
-        }
+        };
+        screen.line(format!("{news} Is the data safe? {}", painted(screen, &nodes.verdict(0).await?)))?;
     }
     Ok(())
 }
