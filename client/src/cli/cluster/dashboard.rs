@@ -10,7 +10,6 @@ use clap::Args;
 use potluck_proto::id::ClusterId;
 use serde_json::json;
 
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::machine::host;
@@ -18,12 +17,13 @@ use crate::cli::options::Options;
 use crate::cli::{os, signalled};
 use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
 use crate::machine::node::OwnNode;
+use crate::{ExitCode, human};
 
 /// A node may take eight seconds to ask the others.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-const NO_METRICS: &str = "this computer has no node, or its 'http' is off. Run this on a machine that gives space, or \
-                          name a Prometheus that scrapes one with --prometheus URL";
+const NO_METRICS: &str = "has no node, or its 'http' is off. Run this on a machine that gives space, or name \
+                          a Prometheus that scrapes one with --prometheus URL";
 
 #[derive(Debug, Args)]
 pub(crate) struct DashboardOptions {
@@ -69,12 +69,15 @@ fn lock(configuration: &Path) -> anyhow::Result<File> {
 
 async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let (cluster, configuration) = configure(context, args.data)?;
+    let (cluster, configuration) = configure(context, args.data.clone())?;
     let _lock = configuration.as_deref().filter(|_| args.prometheus.is_none()).map(lock).transpose()?;
     let (prometheus, child) = match (args.prometheus, &configuration) {
         (Some(address), _) => (Prometheus::at(&address), None),
         (None, Some(file)) => Prometheus::start(file).await.map(|(prometheus, child)| (prometheus, Some(child)))?,
-        (None, None) => bail!(Usage(NO_METRICS.into())),
+        (None, None) => {
+            let place = args.data.map_or("this computer".into(), |data| human::path(&data));
+            bail!(Usage(format!("{place} {NO_METRICS}")))
+        }
     };
     let label = prometheus.label(&cluster)?;
     if child.is_none() && label.is_none() {

@@ -244,7 +244,7 @@ fn add_pieces(table: &mut Table, pieces: &FilePieces) {
         table.fact(if at == 0 { "pieces" } else { "" }, format!("{pieces} on {machine}{zone}"));
     }
     if !pieces.away.is_empty() {
-        table.fact("away", pieces.away.join(", "));
+        table.fact("away", format!("{}: any pieces there are not counted", pieces.away.join(", ")));
     }
     table.fact(
         "may fail",

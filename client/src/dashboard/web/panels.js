@@ -1,11 +1,14 @@
 // Lays Grafana's panels out, draws its tiles and tables, and keeps all of them current.
-/** @import { Board, Field, Panel } from "./types" */
+/** @import { Board, Field, Panel, Series } from "./types" */
 import { Failure, attempt, capital, make, part, typed } from "../../page/web/dom.js";
 import { colourAt, fieldOf, format, numberOf, seriesOf } from "./fields.js";
 import { graph } from "./graph.js";
 import { ring } from "./ring.js";
 
 const REFRESH_MS = 3000;
+
+/** How long the answer to a demo's button stays. */
+const NEWS_MS = 30_000;
 
 /** A phone has no room for these columns. */
 const MINOR_COLUMNS = ["Zone", "Reached", "Used"];
@@ -15,6 +18,7 @@ const period = typed("period", HTMLSelectElement);
 /** @type {Board | null} */
 let shown = null;
 let pointerX = 0;
+let newsTimer = 0;
 
 /** @param {Panel} panel */
 function stat(panel) {
@@ -44,11 +48,16 @@ function table(panel) {
   // JSON's objects arrive sorted by key, so the order comes from its own list.
   const order = panel.transformations?.at(-1)?.options.indexByName ?? {};
   columns.sort(([left], [right]) => (order[left] ?? 0) - (order[right] ?? 0));
-  const rows = (panel.targets[0]?.result ?? []).map(({ metric }) => columns.map(([key]) => {
+  // Machines that are not up come first, so that nobody has to scroll to them.
+  const rank = (/** @type {Series} */ { metric }) => `${Number(metric.state === "up")} ${metric[columns[0]?.[0] ?? ""]}`;
+  const sorted = [...panel.targets[0]?.result ?? []].sort((one, other) => rank(one).localeCompare(rank(other)));
+  const rows = sorted.map(({ metric }) => columns.map(([key, title]) => {
     const target = panel.targets.find(({ refId }) => key === `Value #${refId}`);
     const same = target?.result.find((other) => Object.entries(other.metric).every(([label, text]) => metric[label] === text));
+    // A silent machine's use is an estimate.
+    if (title === "Used" && metric.state === "away") return `about ${format(numberOf(same), fieldOf(panel, title))}`;
     return target ? numberOf(same) : metric[key] ?? "";
-  })).sort(([one], [other]) => String(one).localeCompare(String(other)));
+  }));
   if (rows.length === 0) return ["no data"];
   const styleOf = (/** @type {string} */ title) => ({ className: MINOR_COLUMNS.includes(title) ? "minor" : "" });
   const head = make("tr", {}, ...columns.map(([, title]) => make("th", styleOf(title), title)));
@@ -93,9 +102,13 @@ const refresh = () => attempt("said", async () => {
 period.onchange = refresh;
 addEventListener("pointermove", ({ clientX }) => (pointerX = clientX));
 addEventListener("resize", () => shown && draw(shown));
-for (const id of ["kill", "revive"]) {
-  part(id).onclick = () => attempt("said", async () =>
-    ((await fetch(`/${id}`, { method: "POST" })).ok ? "The others notice that within half a minute." : "The demo is still busy."));
+for (const [id, news] of Object.entries({ kill: "A node is dead.", revive: "The dead nodes run again." })) {
+  part(id).onclick = () => attempt("pressed", async () => {
+    clearTimeout(newsTimer);
+    newsTimer = window.setTimeout(() => part("pressed").replaceChildren(), NEWS_MS);
+    const response = await fetch(`/${id}`, { method: "POST" });
+    return response.ok ? `${news} The figures below follow within half a minute.` : "The demo is still busy.";
+  });
 }
 for (;;) {
   if (!document.hidden) await refresh();

@@ -39,6 +39,7 @@ fn outlook(stripes: &Stripes, is_known: bool) -> (RepairStage, String) {
             let what = if is_running { "The rest begins" } else { "It begins" };
             return (RepairStage::Pending, format!("{what} within {}", at_most(worst.wait_ms)));
         }
+        Reason::TooFewShards if stripes.silent == 0 => "Too many pieces are lost",
         Reason::TooFewNodes | Reason::TooFewShards | Reason::CutOff => "It lacks machines",
         Reason::Full | Reason::Quota => "It lacks room",
         Reason::Malformed => "Some files must be stored again",
@@ -78,6 +79,7 @@ mod tests {
         assert_eq!(words(&[Reason::Away]), "It begins within 3 days");
         assert_eq!(words(&[Reason::Repairing, Reason::Away]), "The rest begins within 3 days");
         assert_eq!(words(&[Reason::Away, Reason::Full]), "It lacks room");
+        assert_eq!(words(&[Reason::TooFewShards]), "Too many pieces are lost");
         assert_eq!(outlook(&Stripes::default(), false).1, "Still counting");
         assert_eq!(outlook(&Stripes { unsurveyed: 1, ..Stripes::default() }, true).1, "Still counting");
     }
