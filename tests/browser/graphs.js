@@ -8,7 +8,7 @@ const panel = (name) => page.locator("section", { has: page.getByRole("heading",
 const shows = async (title, text) => says(page, await panel(title).getAttribute("id"), text);
 
 try {
-  await shows("Is the stored data safe?", JSON.parse(status).safety.text);
+  await shows("Is the stored data safe?", JSON.parse(status).safety.text.replaceAll('"', ""));
   while (expected.length > 0) await shows(expected.shift(), new RegExp(expected.shift()));
   await says(page, "panels", /^(?!.*no data)/s);
   await inspect(page, "dashboard", "dark-phone", "light");
@@ -17,7 +17,7 @@ try {
   await page.mouse.move(0, 0);
   // The figures are minutes old, so a week has the same axis.
   const answered = page.waitForResponse("**/panels/604800");
-  await page.locator("#period").selectOption("The last week");
+  await page.locator("#period").selectOption("Up to a week");
   const { start, end } = await (await answered).json();
   assert(end - start < 900, `the graphs span ${end - start} s`);
   await shows("Space", /Nowoffered \d+ GB/);
