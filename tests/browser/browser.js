@@ -32,7 +32,9 @@ export async function open(url, { fakeClock = false } = {}) {
 
 export async function says(page, id, hasText) {
   await page.locator(`#${id}`, { hasText }).waitFor().catch(async () => {
-    assert.fail(`#${id} does not say ${hasText}:\n${await page.innerText("body")}`);
+    // A failed case shows only its last lines.
+    const said = (await page.locator(`#${id}`).allInnerTexts()).join().replace(/\s+/g, " ");
+    assert.fail(`${await page.innerText("body")}\n#${id} does not say ${hasText}, but: ${said}`);
   });
 }
 

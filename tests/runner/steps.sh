@@ -136,7 +136,7 @@ step_page() {
         tests/browser/{member,ways,life,graphs,media,figures,eslint.config}.js
     node --test-reporter=spec tests/browser/page.js "$PROGRAM"
     node --test-reporter=spec tests/browser/member.js "$PROGRAM"
-    CHROMIUM=${POTLUCK_CHROMIUM:-} POTLUCK_CASE_SECONDS=300 tests/cases/run "$PROGRAM" page/{graphs,nas,servers,ways}
+    CHROMIUM=${POTLUCK_CHROMIUM:-} POTLUCK_CASE_SECONDS=400 tests/cases/run "$PROGRAM" page/{graphs,nas,servers,ways}
 }
 
 step_released() {

@@ -79,6 +79,12 @@ case_the_graphs_agree_with_the_commands_through_a_loss_and_its_repair() {
 
 demo_url() { grep -A1 '^The dashboard' told | grep -oE 'http://127.0.0.1:[0-9]+/'; }
 
+# The dashboard must be compared with a verdict that lasts, and not with one from the middle of the repair.
+is_healed() {
+    potluck cluster status --json | tail -1 >status.json
+    jq -e '.safety.text == "Yes. The machine \"tower\" is away; three more may fail."' status.json
+}
+
 case_the_demo_that_stays_begins_well_and_shows_a_loss_and_its_repair() {
     local url demo folder
     needs mounts node prometheus curl jq "${CHROMIUM:-chromium}"
@@ -93,8 +99,8 @@ case_the_demo_that_stays_begins_well_and_shows_a_loss_and_its_repair() {
     says 'Yes. Any three machines'
     eventually eval "curl -sf ${url}panels/900 | grep 'Nobody’s'"
     curl -sf -X POST "${url}kill"
-    eventually eval "potluck status | grep 'is away; three more may fail'"
-    agrees Stripes 'tower went' 'The ring' '11 of 12'
+    WITHIN=100 eventually is_healed
+    shows "$(<status.json)" Stripes 'tower went' 'The ring' '11 of 12'
     potluck dashboard >second &
     eventually eval "curl -sf \"\$(<second)panels/900\" | grep attic"
     eventually grep 'is dead.*Is the data safe?' told
