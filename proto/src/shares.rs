@@ -94,6 +94,14 @@ pub(crate) struct Draft {
     pub(crate) spread: BTreeMap<NodeId, u64>,
 }
 
+impl Draft {
+    /// What it takes if no node exaggerates. Its account doubts a node that reports far more than the others, and so
+    /// misses data that has only one copy yet. That suits a limit, but not the question whether the data fits.
+    pub(crate) fn reported(&self) -> f64 {
+        self.spread.values().map(|bytes| *bytes as f64).sum::<f64>().max(self.account.taken_bytes as f64)
+    }
+}
+
 /// The share of each draft; `None` if no share limits it. It does not depend on what anybody stores.
 pub(crate) fn shares(disks: &Disks, drafts: &[Draft]) -> Vec<Option<f64>> {
     let contributions = disks.contributions();

@@ -36,7 +36,7 @@ impl Club {
     #[must_use]
     pub fn roomier(&self, vault: &VaultId) -> Option<Scheme> {
         let at = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
-        let taken = self.members[at].account.taken_bytes as f64;
+        let taken = self.members[at].reported();
         let wanted = GROWTH * taken.max(self.limits(self.decision)[at]);
         let dearer = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
         let mut safe = self.choices().into_iter().filter(|new| new.m() >= self.scheme().m().min(2));

@@ -104,7 +104,6 @@ impl Club {
         let mut members = Vec::new();
         for (at, (member, limit)) in after.members.iter().zip(after.limits(after.decision)).enumerate() {
             let before = limits_before.get(at).copied();
-            let taken = member.account.taken_bytes as f64;
             let has_machine = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
             members.extend((member.is_active && before.is_none_or(|before| before + limit > 0.0)).then(|| {
                 MemberRoom {
@@ -113,7 +112,7 @@ impl Club {
                     room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
                     room: (limit / overhead(after.scheme())) as u64,
                     room_at_first: (limits_at_first[at] / overhead(after.scheme())) as u64,
-                    is_crowded_out: limit < taken && Some(limit) < before,
+                    is_crowded_out: limit < member.reported() && Some(limit) < before,
                     gives_nothing: member.has_share && !has_machine,
                 }
             }));
@@ -296,6 +295,7 @@ impl Club {
         }
         for member in &mut self.members {
             member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
+            member.spread.remove(node);
         }
         0.0
     }

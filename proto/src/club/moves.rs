@@ -148,7 +148,7 @@ impl Club {
             most.filter(|most| has_two_copies && *most > 0).map_or(all, |most| all.min(2.0 * most as f64))
         };
         let taken = |member: &Draft| match self.has_books {
-            true => two_copies(member.account.taken_bytes as f64, member.spread.values().copied().max()),
+            true => two_copies(member.reported(), member.spread.values().copied().max()),
             false => f64::INFINITY,
         };
         let shares = disks.contributions().into_iter().map(|(zone, own)| {

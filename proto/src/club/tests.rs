@@ -8,8 +8,9 @@ use crate::decree::{Owner, Ruling};
 use crate::id::VaultId;
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, Statement, Verdict};
+use crate::verdict::long_mark;
 use crate::whereabouts::{Habits, SchemeVote, Whereabouts};
-use crate::wire::Table;
+use crate::wire::{Table, books};
 
 const GB: u64 = 1_000_000_000;
 const NEW: &str = "potluck 0.5.0";
@@ -365,6 +366,36 @@ fn third_copies_that_repair_has_made_before_the_vote_do_not_count_twice() {
         club.apply(&[Change::Join { zone: "new".into(), capacity: 400 * GB }]);
         assert_eq!(club.decision, Decision { scheme: scheme("1+1"), reserve: Reserve::Kept }, "{third}");
     }
+}
+
+/// A founder with a disk of 1 TB has stored 200 GB alone. Only 10 GB have a second copy yet, on a disk of 500 GB.
+fn with_single_copies(signed: &SignedClub) -> Club {
+    let books = [200, 10, 0].map(|gigabytes| Books {
+        taken: vec![books::Taken { vault: long_mark(&vault(0)), bytes: gigabytes * GB, daily: 0 }],
+        earned: Vec::new(),
+    });
+    let machines = (0..signed.0.records().count()).map(node);
+    Club::of(&signed.0, &Aged::default()).with_books(&signed.0, machines.zip(&books))
+}
+
+#[test]
+fn data_that_only_one_machine_holds_counts_when_a_third_joins() {
+    for (third, expected) in [(300, "1+1"), (100, "1+1"), (500, "1+2")] {
+        let mut signed = SignedClub::of(&[1000, 500]);
+        let mut foreseen = with_single_copies(&signed);
+        foreseen.apply(&[Change::Join { zone: "2".into(), capacity: third * GB }]);
+        signed.run(2, third, NEW, (&key(99)).into());
+        let mut club = with_single_copies(&signed);
+        club.move_if_harmless();
+        assert_eq!((club.scheme(), club.decision), (scheme(expected), foreseen.decision), "{third}");
+    }
+}
+
+#[test]
+fn a_preview_warns_a_member_whose_data_only_one_machine_holds() {
+    let club = with_single_copies(&SignedClub::of(&[1000, 500, 500]));
+    let after = club.foresee(&[Change::Resize { node: node(2), capacity: 200 * GB }]);
+    assert!(after.members[0].is_crowded_out && !after.members[1].is_crowded_out, "{after:?}");
 }
 
 #[test]
