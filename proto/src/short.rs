@@ -57,7 +57,7 @@ impl Short {
             }
             Reason::TooFewShards => {
                 let left = say("has too few shards left to be repaired", "have too few shards left to be repaired");
-                format!("{left}: bring nodes back")
+                format!("{left}: bring nodes back. If all are up, 'potluck check' names the files to back up again")
             }
             Reason::CutOff => {
                 let cut = say("is with nodes", "are with nodes");
@@ -141,6 +141,7 @@ mod tests {
             assert!(told.starts_with("3 ") && (reason == Reason::Repairing || told.contains(": ")), "{told}");
         }
         assert_eq!(short(Reason::Repairing, 1, 0).told(), "1 is being repaired");
+        assert!(short(Reason::TooFewShards, 1, 0).told().contains("If all are up, 'potluck check'"));
         let two_days = 2 * 86_400_000 - 5;
         let told = "1 waits for nodes that may come back: if they do not, repair begins in 2d";
         assert_eq!(short(Reason::Away, 1, two_days).told(), told);
