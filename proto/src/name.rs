@@ -90,10 +90,10 @@ impl FromStr for NodeName {
     }
 }
 
-/// Whether a name has only letters, digits, hyphens and underscores.
+/// Whether a name has only Latin letters, digits, hyphens and underscores.
 pub(crate) fn is_one_word(name: &str) -> bool {
-    // Unicode counts some quotation marks as letters.
-    let is_letter = |it: char| it.is_alphanumeric() && !QUOTES.contains(it) && !APOSTROPHES.contains(it);
+    // Other scripts have letters that look like blanks, quotes or full stops, and some write sentences without blanks.
+    let is_letter = |it: char| it.is_alphanumeric() && it <= 'ž';
     !name.is_empty() && name.chars().all(|it| is_letter(it) || "-_".contains(it))
 }
 

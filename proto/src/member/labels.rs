@@ -21,15 +21,15 @@ impl MemberTable {
         self.labels_by(NodeName::quoted)
     }
 
-    /// The same, but a name of one word has no quotes. Any other name could pass for a part of the sentence around it.
+    /// The same, but a name of one word has no quotes. Any other name could add a statement of its own.
     pub(crate) fn word_labels(&self) -> BTreeMap<NodeId, String> {
         self.labels_by(|name| if is_one_word(name.as_str()) { name.as_str().into() } else { name.quoted() })
     }
 
     fn labels_by(&self, show: impl Fn(&NodeName) -> String) -> BTreeMap<NodeId, String> {
         let mut bearers = BTreeMap::<String, usize>::new();
-        for name in self.records.keys().filter_map(|node| self.named(node)) {
-            *bearers.entry(name.likeness()).or_default() += 1;
+        for node in self.records.keys() {
+            *bearers.entry(self.named(node).map_or_else(|| node.short(), NodeName::likeness)).or_default() += 1;
         }
         let label = |node: &NodeId| match self.named(node) {
             Some(name) if bearers.get(&name.likeness()) == Some(&1) => show(name),

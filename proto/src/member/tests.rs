@@ -52,15 +52,18 @@ fn labels_tell_alike_names_apart() {
 #[test]
 fn only_a_name_of_one_word_goes_without_quotes() {
     let mut table = empty();
-    let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb"];
+    table.add_record(record(9, 1));
+    let nameless = NodeId::from(node(9).public()).short();
+    let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb", "upꓸ", &nameless];
     for (number, name) in (2..).zip(names) {
         let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
         table.add_record(record(number, 1));
         table.add_whereabouts(said.sign(table.cluster(), 1, &node(number)));
     }
     let labels = table.word_labels();
-    let shown = [2, 3, 4, 5, 6].map(|number| labels[&NodeId::from(node(number).public())].as_str());
-    assert_eq!(shown, ["anns-nas_2", "Büro", "\"barn is back\"", "\"up.\"", "\"a\\ʺb\""]);
+    let shown = [2, 3, 4, 5, 6, 7, 8, 9].map(|number| labels[&NodeId::from(node(number).public())].as_str());
+    assert_ne!(shown[6], shown[7], "a name passes for another node's id");
+    assert_eq!(shown[..6], ["anns-nas_2", "Büro", "\"barn is back\"", "\"up.\"", "\"a\\ʺb\"", "\"upꓸ\""]);
 }
 
 #[test]
