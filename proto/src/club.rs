@@ -112,10 +112,14 @@ impl Club {
         let disks = self.disks();
         let contributions = disks.contributions();
         self.members = shares::drafts(table, &disks, &books);
-        self.has_books |= !books.is_empty();
-        for (node, held) in shares::held(&books) {
-            self.machines.entry(node).and_modify(|machine| machine.held = held);
+        let heard = shares::held(&books);
+        for (node, held) in &heard {
+            self.machines.entry(*node).and_modify(|machine| machine.held = *held);
         }
+        // A machine with more than all the others has single copies, which only its own books show.
+        let half = self.held() / 2.0;
+        let hides_data = self.machines.iter().any(|(node, it)| !heard.contains_key(node) && it.held as f64 > half);
+        self.has_books |= !books.is_empty() && !hides_data;
         for member in &self.members {
             let Some((zone, own)) = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone)) else {
                 continue;

@@ -295,7 +295,11 @@ impl Club {
         }
         for member in &mut self.members {
             member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
-            member.spread.remove(node);
+            // What no other machine has is handed over.
+            let held = member.spread.remove(node).unwrap_or(0);
+            if let Some(most) = member.spread.values_mut().max() {
+                *most = held.max(*most);
+            }
         }
         0.0
     }

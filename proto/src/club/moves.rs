@@ -147,9 +147,11 @@ impl Club {
         let two_copies = |all: f64, most: Option<u64>| {
             most.filter(|most| has_two_copies && *most > 0).map_or(all, |most| all.min(2.0 * most as f64))
         };
-        let taken = |member: &Draft| match self.has_books {
-            true => two_copies(member.reported(), member.spread.values().copied().max()),
-            false => f64::INFINITY,
+        let taken = |member: &Draft| {
+            let most = member.spread.values().copied().max();
+            // Data that has only one copy yet needs room for the second.
+            let needed = member.reported().max(2.0 * most.unwrap_or(0) as f64);
+            if self.has_books { two_copies(needed, most) } else { f64::INFINITY }
         };
         let shares = disks.contributions().into_iter().map(|(zone, own)| {
             let accounts = active().filter(|member| member.has_share && member.zone.as_deref() == Some(zone));

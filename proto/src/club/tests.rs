@@ -2,6 +2,8 @@
 
 mod histories;
 
+use std::ops::Range;
+
 use super::*;
 use crate::cert::{Issuer, MemberCert, VaultCert};
 use crate::decree::{Owner, Ruling};
@@ -368,34 +370,48 @@ fn third_copies_that_repair_has_made_before_the_vote_do_not_count_twice() {
     }
 }
 
-/// A founder with a disk of 1 TB has stored 200 GB alone. Only 10 GB have a second copy yet, on a disk of 500 GB.
-fn with_single_copies(signed: &SignedClub) -> Club {
-    let books = [200, 10, 0].map(|gigabytes| Books {
+/// The founder has stored so many gigabytes alone, and 10 of them have a second copy yet.
+fn with_single_copies(signed: &SignedClub, gigabytes: u64, heard: Range<usize>) -> Club {
+    let books = [gigabytes, 10, 0].map(|gigabytes| Books {
         taken: vec![books::Taken { vault: long_mark(&vault(0)), bytes: gigabytes * GB, daily: 0 }],
         earned: Vec::new(),
     });
-    let machines = (0..signed.0.records().count()).map(node);
-    Club::of(&signed.0, &Aged::default()).with_books(&signed.0, machines.zip(&books))
+    let mut club = Club::of(&signed.0, &Aged::default());
+    club.machines.get_mut(&node(0)).unwrap().held = gigabytes * GB;
+    club.with_books(&signed.0, heard.map(|number| (node(number), &books[number])))
 }
 
 #[test]
 fn data_that_only_one_machine_holds_counts_when_a_third_joins() {
-    for (third, expected) in [(300, "1+1"), (100, "1+1"), (500, "1+2")] {
+    for (stored, third, expected) in [(200, 300, "1+1"), (200, 100, "1+1"), (150, 500, "1+1"), (80, 500, "1+2")] {
         let mut signed = SignedClub::of(&[1000, 500]);
-        let mut foreseen = with_single_copies(&signed);
+        let mut foreseen = with_single_copies(&signed, stored, 0..2);
         foreseen.apply(&[Change::Join { zone: "2".into(), capacity: third * GB }]);
         signed.run(2, third, NEW, (&key(99)).into());
-        let mut club = with_single_copies(&signed);
+        let mut club = with_single_copies(&signed, stored, 0..3);
         club.move_if_harmless();
-        assert_eq!((club.scheme(), club.decision), (scheme(expected), foreseen.decision), "{third}");
+        assert_eq!((club.scheme(), club.decision), (scheme(expected), foreseen.decision), "{stored} and {third}");
     }
 }
 
 #[test]
-fn a_preview_warns_a_member_whose_data_only_one_machine_holds() {
-    let club = with_single_copies(&SignedClub::of(&[1000, 500, 500]));
+fn data_that_only_one_machine_holds_counts_while_that_is_silent() {
+    let mut signed = SignedClub::of(&[1000, 500]);
+    signed.run(2, 300, NEW, (&key(99)).into());
+    for (stored, expected) in [(200, "1+1"), (10, "1+2")] {
+        let mut club = with_single_copies(&signed, stored, 1..3);
+        club.move_if_harmless();
+        assert_eq!(club.scheme(), scheme(expected), "{stored}");
+    }
+}
+
+#[test]
+fn a_preview_counts_data_that_only_one_machine_holds() {
+    let mut club = with_single_copies(&SignedClub::of(&[1000, 500, 500]), 200, 0..3);
     let after = club.foresee(&[Change::Resize { node: node(2), capacity: 200 * GB }]);
     assert!(after.members[0].is_crowded_out && !after.members[1].is_crowded_out, "{after:?}");
+    club.apply(&[Change::Leave(node(0))]);
+    assert_eq!(club.members[0].reported() as u64, 200 * GB);
 }
 
 #[test]
