@@ -200,6 +200,14 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn votes_that_arrive_while_the_books_are_read_do_not_undo_a_move() {
+    let club = life::club::live(&LifeSeed { seed: 672_281_503, steps: Some(vec![1, 3, 4, 5, 7]) }, 8).unwrap();
+    assert_eq!(club.chronicle.faults, BTreeMap::new());
+    assert_eq!(club.chronicle.events[&7], "friend-5 joins with 16 MB: 2+2");
+}
+
 /// Lives `POTLUCK_LIVES` clubs from `POTLUCK_SIM_SEED` on.
 #[test]
 #[ignore = "tests/soak clubs runs it"]

@@ -60,6 +60,9 @@ async fn follow(core: &Core) {
         let may_move = refused.is_none() && view.majority() && club.has_heard_all(|node| view.is_up(node));
         if may_move && club.has_better_scheme() {
             match with_books(core, &view).await {
+                // The move has won meanwhile, and the books count by its scheme. Weighed against the old one, they
+                // could make this node take its vote back.
+                Some(_) if core.membership.view().club().scheme() != club.scheme() => continue,
                 Some(informed) => {
                     club = informed;
                     tracing::trace!(?club, "a better scheme is weighed");
