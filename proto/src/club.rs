@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::change::{Change, Consequences, MemberRoom, NeededDisks};
 pub use self::prospect::Prospect;
 pub use self::record::{ChoiceError, VOTERS_LIMIT, outdated_nodes};
-use crate::id::NodeId;
+use crate::id::{NodeId, VaultId};
 use crate::member::{Aged, MemberTable, SchemeChoice, SignedRecord};
 use crate::planner::{Planner, copies};
 use crate::shares::{self, BOOKS_READ, CREDIT, Disk, Disks, Draft};
@@ -179,6 +179,15 @@ impl Club {
     #[must_use]
     pub fn elders(&self) -> Option<usize> {
         Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
+    }
+
+    /// The bytes that some nodes report for a vault's member, and that its account doubts. They count as soon as the
+    /// other nodes hold more too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn doubted_bytes(&self, vault: &VaultId) -> u64 {
+        let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
+        member.map_or(0, |member| (member.reported() as u64).saturating_sub(member.account.taken_bytes))
     }
 
     /// The machines that can invite.

@@ -200,12 +200,23 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     }
 }
 
+/// Lives some steps of a club. The last event is named too, as another way of drawing would give another.
+fn shrunk_club(seed: u64, steps: &[usize], last: &str) {
+    let chronicle = life::club::live(&LifeSeed { seed, steps: Some(steps.into()) }, 8).unwrap().chronicle;
+    assert_eq!(chronicle.faults, BTreeMap::new());
+    assert_eq!(chronicle.events.values().next_back().unwrap(), last);
+}
+
 #[test]
 #[ignore = "slow"]
 fn votes_that_arrive_while_the_books_are_read_do_not_undo_a_move() {
-    let club = life::club::live(&LifeSeed { seed: 672_281_503, steps: Some(vec![1, 3, 4, 5, 7]) }, 8).unwrap();
-    assert_eq!(club.chronicle.faults, BTreeMap::new());
-    assert_eq!(club.chronicle.events[&7], "friend-5 joins with 16 MB: 2+2");
+    shrunk_club(672_281_503, &[1, 3, 4, 5, 7], "friend-5 joins with 16 MB: 2+2");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_recode_of_unevenly_spread_data_overdraws_no_share() {
+    shrunk_club(841_058_703, &[1, 3, 4, 5, 6, 7, 8, 9, 10], "friend-3 is away for 21 days");
 }
 
 /// Lives `POTLUCK_LIVES` clubs from `POTLUCK_SIM_SEED` on.

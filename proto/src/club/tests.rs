@@ -7,7 +7,6 @@ use std::ops::Range;
 use super::*;
 use crate::cert::{Issuer, MemberCert, VaultCert};
 use crate::decree::{Owner, Ruling};
-use crate::id::VaultId;
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, Statement, Verdict};
 use crate::verdict::long_mark;

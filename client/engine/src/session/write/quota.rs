@@ -174,12 +174,14 @@ impl Session {
         Club::clone(&members.club()).with_reports(&members.view().table, reports)
     }
 
-    /// The bytes of shards that this vault's member can count on, without borrowing.
+    /// The bytes of shards that this vault's member can count on, without borrowing. A recode spreads data evenly, so
+    /// the bytes that its account still doubts will count too.
     fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
         let club = self.club_by(nodes);
         let own = club.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(&self.vault_id()));
         let files = own.and_then(|member| member.room_before).unwrap_or(0);
-        (files / club.scheme().k() as u64).saturating_mul(club.scheme().n() as u64)
+        let share = (files / club.scheme().k() as u64).saturating_mul(club.scheme().n() as u64);
+        share.saturating_sub(club.doubted_bytes(&self.vault_id()))
     }
 
     /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
