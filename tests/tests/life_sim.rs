@@ -3,10 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use potluck_proto::sync::Mutex;
+use potluck_proto::transport::dht::{BOOTSTRAP_VARIABLE, Dht};
 use potluck_tests::life::script::Script;
 use potluck_tests::life::sequences::SequenceEvent;
 use potluck_tests::life::{self, Chronicle, LifeSeed, Report, Tally};
@@ -201,7 +203,18 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
 }
 
 /// Lives some steps of a club. The last event is named too, as another way of drawing would give another.
+///
+/// Nodes report whether they may use the DHT. So a seed gives another life under `tests/run`, which forbids that, than
+/// in the soak that has found it. The test then starts itself again as the soak would. No life enters the DHT.
 fn shrunk_club(seed: u64, steps: &[usize], last: &str) {
+    if !Dht::is_allowed() {
+        let test = std::thread::current().name().unwrap().to_owned();
+        let mut again = Command::new(std::env::current_exe().unwrap());
+        let ended =
+            again.args(["--ignored", "--exact", &test]).env(BOOTSTRAP_VARIABLE, "127.0.0.1:9").output().unwrap();
+        let said = String::from_utf8_lossy(&ended.stdout);
+        return assert!(said.contains("test result: ok. 1 passed"), "{said}");
+    }
     let chronicle = life::club::live(&LifeSeed { seed, steps: Some(steps.into()) }, 8).unwrap().chronicle;
     assert_eq!(chronicle.faults, BTreeMap::new());
     assert_eq!(chronicle.events.values().next_back().unwrap(), last);
@@ -289,7 +302,7 @@ fn a_folder_that_was_erased_just_before_a_handover_keeps_its_place() {
 fn the_same_seed_gives_the_same_year_and_the_same_club() {
     for soak in ["fresh_years", "fresh_clubs"] {
         let [first, second] = [(); 2].map(|()| {
-            let output = std::process::Command::new(std::env::current_exe().unwrap())
+            let output = Command::new(std::env::current_exe().unwrap())
                 .args(["--ignored", "--nocapture", soak])
                 .envs([("POTLUCK_SIM_SEED", "2"), ("POTLUCK_DAYS", "5"), ("POTLUCK_LIFE_STEPS", "1")])
                 .output();
