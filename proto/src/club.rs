@@ -181,8 +181,8 @@ impl Club {
         Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
     }
 
-    /// The bytes that some nodes report for a vault's member, and that its account doubts. They count as soon as the
-    /// other nodes hold more too.
+    /// The bytes that a member's account leaves out, because a few nodes report far more than the others. The account
+    /// includes them again once the data is spread evenly.
     #[doc(hidden)]
     #[must_use]
     pub fn doubted_bytes(&self, vault: &VaultId) -> u64 {

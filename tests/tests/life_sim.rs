@@ -204,8 +204,8 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
 
 /// Lives some steps of a club. The last event is named too, as another way of drawing would give another.
 ///
-/// Nodes report whether they may use the DHT. So a seed gives another life under `tests/run`, which forbids that, than
-/// in the soak that has found it. The test then starts itself again as the soak would. No life enters the DHT.
+/// `tests/run` forbids the DHT and the soak does not, so one seed gives two different lives. To get the soak's, the
+/// test starts itself again with a bootstrap node on loopback.
 fn shrunk_club(seed: u64, steps: &[usize], last: &str) {
     if !Dht::is_allowed() {
         let test = std::thread::current().name().unwrap().to_owned();

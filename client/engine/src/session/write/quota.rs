@@ -174,8 +174,8 @@ impl Session {
         Club::clone(&members.club()).with_reports(&members.view().table, reports)
     }
 
-    /// The bytes of shards that this vault's member can count on, without borrowing. A recode spreads data evenly, so
-    /// the bytes that its account still doubts will count too.
+    /// The bytes of shards that this vault's member can count on, without borrowing, less its doubted bytes. A recode
+    /// spreads data evenly, so those are charged afterwards.
     fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
         let club = self.club_by(nodes);
         let own = club.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(&self.vault_id()));
