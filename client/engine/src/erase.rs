@@ -14,7 +14,7 @@ use serde::Serialize;
 
 pub use self::other_places::OtherPlaces;
 use self::rewriting::Target;
-use crate::archive::databases::COMPANIONS;
+use crate::file_group::COMPANION_SUFFIXES;
 use crate::nightly::{AgentFile, Journal};
 use crate::session::gifts::GiftRecord;
 use crate::session::{Erasures, ListedSnapshot, Progress, Session, State, Writer};
@@ -108,7 +108,7 @@ impl Erasure {
             if let Some(bytes) = self.target.bytes_in(&reader).await? {
                 links += usize::from(self.target.is_link_in(&reader).await?);
                 if preview.companions.is_empty() && self.target.is_database_in(&reader).await? {
-                    preview.companions = &COMPANIONS;
+                    preview.companions = &COMPANION_SUFFIXES;
                 }
                 preview.emptied += u64::from(self.target.is_all_of(&kept.snapshot));
                 preview.bytes = preview.bytes.max(bytes);

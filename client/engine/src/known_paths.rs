@@ -120,9 +120,6 @@ pub(crate) const SHELVES: [&str; 11] = [
     "Library/Containers",
 ];
 
-/// A folder of this name works only in one piece, wherever it lies.
-pub(crate) const REPOSITORY: &str = ".git";
-
 /// What starts programs from a home, apart from the names with a dot.
 pub(crate) const SETTINGS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 

@@ -33,6 +33,7 @@ pub mod disks;
 #[doc(hidden)]
 pub mod erase;
 mod exit;
+mod file_group;
 #[doc(hidden)]
 pub mod health;
 #[doc(hidden)]

@@ -8,18 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::local::begins;
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::known_paths::DatabaseFolder;
 use crate::os::FileMetadata;
 use crate::os::metadata::Stat;
 
 /// A server's folder in which no file was written for so long is at rest.
 const QUIET: Duration = Duration::from_secs(30 * 86_400);
-
-/// What SQLite appends to a database's name: for the write-ahead log, and for the rollback journal.
-pub(crate) const LOGS: [&str; 2] = ["-wal", "-journal"];
-
-/// The same, and the index of the write-ahead log.
-pub(crate) const COMPANIONS: [&str; 3] = ["-wal", "-journal", "-shm"];
 
 pub(crate) const HEADER: &[u8] = b"SQLite format 3\0";
 
@@ -41,7 +36,7 @@ pub(super) fn is_log(path: &Path) -> bool {
 }
 
 pub(crate) fn has_log(database: &Path) -> bool {
-    LOGS.iter().any(|log| is_log(&path_of(database, log)))
+    JOURNAL_SUFFIXES.iter().any(|log| is_log(&path_of(database, log)))
 }
 
 pub(super) fn path_of(database: &Path, log: &str) -> PathBuf {

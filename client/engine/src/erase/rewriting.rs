@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 
-use crate::archive::databases::{self, COMPANIONS, HEADER};
+use crate::archive::databases::{self, HEADER};
 use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
+use crate::file_group::COMPANION_SUFFIXES;
 use crate::session::{Draft, ListedSnapshot, Reader, SessionError, Writer};
 use crate::vault::entry::{Entry, HALF_SENT_PREFIX, Kind};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
@@ -75,7 +76,7 @@ impl Target {
         }
         let mut draft = Draft::after(Some(&header));
         if self.is_database_in(reader).await? {
-            for ending in COMPANIONS {
+            for ending in COMPANION_SUFFIXES {
                 writer.draw(&mut draft, databases::key_of(&self.file, ending), None).await?;
             }
         }

@@ -10,9 +10,10 @@ use super::likeness::LocalFile;
 use super::occupant::{Occupant, Piece};
 use super::source::PartSource;
 use super::tally::{PartResult, gap_at};
-use crate::archive::databases::{self, LOGS};
+use crate::archive::databases;
 use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, Unlisted};
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::os::{FileMetadata, NameBytes};
 use crate::session::{Choices, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
@@ -231,7 +232,7 @@ impl Comparison<'_> {
     async fn add_logs(&self, pieces: &mut Vec<Piece>, logs: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         let may_have_some = |entry: &Entry| entry.kind == Kind::File && databases::may_be_one(entry.size);
         if pieces[0].entry.as_ref().is_some_and(may_have_some) {
-            for key in LOGS.map(|log| databases::key_of(&pieces[0].key, log)) {
+            for key in JOURNAL_SUFFIXES.map(|log| databases::key_of(&pieces[0].key, log)) {
                 let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
                 logs.extend(entry.is_some().then(|| key.clone()));
                 pieces.push(Piece { key, entry });

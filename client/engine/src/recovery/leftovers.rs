@@ -13,8 +13,8 @@ use potluck_proto::text::composed;
 
 use super::likeness::LocalFile;
 use super::source::PartSource;
-use crate::archive::databases::{self, LOGS};
-use crate::known_paths::REPOSITORY;
+use crate::archive::databases;
+use crate::file_group::{JOURNAL_SUFFIXES, REPOSITORY};
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
 use crate::session::{Reader, Session, SessionError};
@@ -111,7 +111,7 @@ impl Leftovers<'_> {
     /// A database and its logs go together, and a repository that both computers have changed stays whole.
     async fn is_needed_by_others(&self, key: &Bytes) -> Result<bool, SessionError> {
         let PartSource { target, aside, .. } = self.source;
-        for ending in LOGS {
+        for ending in JOURNAL_SUFFIXES {
             if key.strip_suffix(ending.as_bytes()).is_some_and(|database| target.of(database).is_file()) {
                 return Ok(true);
             }

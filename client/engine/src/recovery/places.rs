@@ -7,7 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::disks::MountedDisks;
-use crate::known_paths::{REPOSITORY, SETTINGS, SHELVES};
+use crate::file_group::REPOSITORY;
+use crate::known_paths::{SETTINGS, SHELVES};
 use crate::os::names;
 use crate::vault::path;
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use crate::archive::{databases, paths};
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::human;
 use crate::os::{NameBytes, names};
 use crate::session::{Reader, SessionError};
@@ -69,7 +70,7 @@ async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError>
 /// Whether a file is an SQLite database that has a log with changes beside it.
 #[doc(hidden)]
 pub async fn has_log(reader: &Reader, key: &[u8], entry: &Entry) -> Result<bool, SessionError> {
-    for log in databases::LOGS.iter().filter(|_| databases::may_be_one(entry.size)) {
+    for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
         if reader.get(&[key, log.as_bytes()].concat()).await?.is_some_and(|log| log.size > 0) {
             return Ok(true);
         }

@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 use super::Source;
 use super::stat::stamp;
-use crate::archive::databases;
 use crate::archive::local::{is_empty_folder, is_mount_point};
 use crate::archive::walk::Found;
 use crate::disks::MountedDisks;
+use crate::file_group::COMPANION_SUFFIXES;
 use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
@@ -73,7 +73,7 @@ pub(super) fn was_mounted(entry: &Entry) -> bool {
 
 /// Whether a file belongs to one moment of its program. A database's log would ruin another version of that database.
 pub(super) fn is_fleeting(key: &[u8]) -> bool {
-    PathKind::of(key) == Some(PathKind::Lock) || databases::COMPANIONS.iter().any(|it| key.ends_with(it.as_bytes()))
+    PathKind::of(key) == Some(PathKind::Lock) || COMPANION_SUFFIXES.iter().any(|it| key.ends_with(it.as_bytes()))
 }
 
 /// Whether a local file is older than an entry, by more than FAT's rounding.

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::files::Files;
-use crate::archive::databases::{self, LOGS};
+use crate::archive::databases;
 use crate::archive::error::{FileError, at};
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::session::Reader;
 use crate::vault::entry::{Entry, Kind};
 
@@ -19,7 +20,7 @@ pub(super) type Log = (Bytes, PathBuf, Option<Entry>);
 /// The logs of a file that the snapshot or the target has. There are none unless it may be a database.
 pub(super) async fn of(reader: &Reader, key: &[u8], entry: &Entry, place: &Path) -> Result<Vec<Log>, FileError> {
     let mut logs = Vec::new();
-    for log in LOGS.iter().filter(|_| entry.kind == Kind::File && databases::may_be_one(entry.size)) {
+    for log in JOURNAL_SUFFIXES.iter().filter(|_| entry.kind == Kind::File && databases::may_be_one(entry.size)) {
         let (key, place) = (databases::key_of(key, log), databases::path_of(place, log));
         let entry = reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
         if entry.is_some() || databases::is_log(&place) {

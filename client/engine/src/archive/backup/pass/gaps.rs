@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::{Pass, Work};
-use crate::archive::databases::{self, LOGS};
+use crate::archive::databases;
 use crate::archive::error::FileError;
 use crate::archive::report::Event;
 use crate::archive::walk::{Found, Walk, key_of};
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, names};
 use crate::session::{Choices, Reader, SessionError, Writer};
@@ -188,7 +189,7 @@ impl Pass<'_> {
             let is_log = self.logs.contains_key(&key);
             let mut is_stored = parent.get(&key).await?.is_some();
             if let Some((other, entry)) = self.related.newest(&key, is_stored).await.filter(|_| !is_log) {
-                for log in LOGS.iter().filter(|_| databases::may_be_one(entry.size)) {
+                for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
                     let log = databases::key_of(&key, log);
                     writer.draw(&mut work.draft, log.clone(), other.get(&log).await?).await?;
                 }
@@ -205,7 +206,7 @@ impl Pass<'_> {
                     while let Ok(Some((key, entry))) = scan.next().await {
                         if !Attributes::of(&entry).is_ok_and(|had| had.above) {
                             // A log that belongs to this version follows.
-                            for log in LOGS.iter().filter(|_| databases::may_be_one(entry.size)) {
+                            for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
                                 writer.draw(&mut work.draft, databases::key_of(&key, log), None).await?;
                             }
                             (copied, is_stored) = (copied.saturating_add(entry.size), true);

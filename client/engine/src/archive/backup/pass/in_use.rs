@@ -9,10 +9,11 @@ use tokio::time::Instant;
 use super::{Pass, Work};
 use crate::archive::backup::frozen::{Copy, Frozen, Nature, freeze, is_void};
 use crate::archive::backup::stat::is_unmodified;
-use crate::archive::databases::{self, LOGS};
+use crate::archive::databases;
 use crate::archive::local::{Bounded, open};
 use crate::archive::report::Event;
 use crate::archive::walk::Found;
+use crate::file_group::JOURNAL_SUFFIXES;
 use crate::os::metadata::{Stat, lstat};
 use crate::session::{Reader, SessionError, Taken, Writer};
 use crate::vault::attributes::Attributes;
@@ -48,7 +49,7 @@ impl Pass<'_> {
     ) -> Result<bool, SessionError> {
         let mut members = vec![Member { found: found.clone(), old: old.cloned() }];
         let (mut has_logs, mut are_logs_stored) = (false, true);
-        for log in LOGS {
+        for log in JOURNAL_SUFFIXES {
             let mut found = found.beside(log);
             // A database is not sound without its log, so a pattern excludes only a file that merely has such a name.
             let is_excluded = self.backup.source.filter.patterns.matches(&found.key);
