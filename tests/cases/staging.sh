@@ -270,19 +270,16 @@ case_a_change_to_a_damaged_file_holds_back_no_other() {
     same "$(wc -c <copy)" $((12 << 20))
 }
 
-case_a_good_copy_does_not_mend_a_damaged_file() {
+case_a_good_copy_repairs_a_lost_file() {
     vault
     damaged
+    # The node notices the damage when it is read.
+    ends 5 potluck get a lost
     mounted m
     cp f/a m/a
     unmounted m
-    # Only this computer's cache has the copy.
     rm -r keys/default/cache
-    mounted m --refresh 1s
-    ends 2 cmp f/a m/a
-    says 'Input/output error'
-    potluck put --reread f/a a
-    eventually cmp f/a m/a
+    potluck cat a | cmp - f/a
 }
 
 offers() {

@@ -204,6 +204,7 @@ impl<'a> Backup<'a> {
     ) -> Result<BackedUp, StoreError> {
         let (session, mut header, mut pass) = (self.session, started.header.clone(), Pass::new(self, reporter));
         writer.compress(self.options.compression);
+        writer.skip_reuse_checks();
         reporter.report(Event::Phase(Phase::Indexing));
         match self.options.reread {
             true => writer.prove_chunks().await?,

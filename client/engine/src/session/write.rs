@@ -13,6 +13,7 @@ pub mod objects;
 pub(super) mod outcome;
 pub(super) mod quota;
 mod recording;
+mod reuse;
 pub(in crate::session) mod scheme_choice;
 mod sealers;
 pub(super) mod snapshots;

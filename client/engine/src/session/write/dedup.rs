@@ -94,6 +94,13 @@ impl Writer {
         self.count_as_lost(session.cluster().missing_among(&Vec::from_iter(known)).await.lost(k));
     }
 
+    /// Reuses chunks without asking the nodes, apart from those that [`Writer::avoid_lost`] or
+    /// [`Writer::prove_chunks`] has found to be lost. This suits a backup: its files stay on the disk, so a later run
+    /// can still store them, and it must not upload them again whenever nodes are asleep.
+    pub(crate) fn skip_reuse_checks(&self) {
+        self.upload.preparer().sealers.confirmed.trust_all();
+    }
+
     /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
     pub(crate) async fn has_lost(&self, file: &Entry) -> bool {
         let (keys, lost, mut has_lost) = (&self.session.inner.keys, self.upload.lost(), false);

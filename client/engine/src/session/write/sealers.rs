@@ -4,11 +4,13 @@ use std::collections::{HashMap, HashSet};
 use std::io::Read;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Executor;
 
 use super::intake::{self, Begun, Intake, Named};
+use super::reuse::ConfirmedStripes;
 use crate::session::SessionError;
 use crate::session::local::catalog::chunks::Index;
 use crate::session::local::disk_cache::Route;
@@ -56,6 +58,7 @@ pub(super) struct Sealers {
     /// The vault's other chunks, if the caller enabled the index.
     pub(super) index: OnceLock<Arc<Index>>,
     pub(super) lost: LostStripes,
+    pub(super) confirmed: ConfirmedStripes,
     /// The zstd level, if it is not the default.
     pub(super) level: OnceLock<i32>,
     /// Its cache on disk, if it has one, gets each chunk.
@@ -64,15 +67,18 @@ pub(super) struct Sealers {
 
 /// A chunk after sealing.
 pub(in crate::session) enum Sealed {
-    /// A duplicate of an existing chunk.
-    Known(ChunkRef),
+    /// A duplicate of an existing chunk. It keeps its bytes until [`Sealers::verify`] has found that one readable.
+    Known {
+        chunk: ChunkRef,
+        plain: Bytes,
+    },
     New(ReadyChunk),
 }
 
 impl Sealers {
     pub(super) fn new(keys: VaultKeys, fetcher: Arc<Fetcher>) -> Self {
-        let (idle, known, index, lost, level) = Default::default();
-        Self { keys, idle, known, index, lost, level, fetcher }
+        let (idle, known, index, lost, confirmed, level) = Default::default();
+        Self { keys, idle, known, index, lost, confirmed, level, fetcher }
     }
 
     pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
@@ -124,7 +130,7 @@ impl Sealers {
 
     pub(super) fn seal_one(&self, sealer: &mut Sealer, Named { id, plain }: Named) -> Result<Sealed, SealError> {
         match self.known(&id) {
-            Some(known) => Ok(Sealed::Known(known)),
+            Some(chunk) => Ok(Sealed::Known { chunk, plain }),
             None => Ok(Sealed::New(sealer.seal_chunk(id, plain)?)),
         }
     }

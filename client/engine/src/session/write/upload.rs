@@ -456,15 +456,18 @@ impl Upload {
         progress: &Progress,
     ) -> Result<ChunkRef, SessionError> {
         stored.chunks += 1;
-        let new = match chunk {
-            Sealed::Known(known) => {
+        let placed = |sequence| self.placed_stripe(sequence);
+        let new = match self.sealers.verify(&self.destination, chunk, &placed).await? {
+            Sealed::Known { chunk, .. } => {
                 self.doubted |= self.swept;
-                return Ok(known);
+                return Ok(chunk);
             }
             Sealed::New(new) => new,
         };
         // An equal chunk may have been packed since this one was sealed.
-        if let Some(known) = self.sealers.just_known(&new.id) {
+        if let Some(known) = self.sealers.just_known(&new.id)
+            && self.sealers.may_reuse(&self.destination.cluster, &known, &placed).await
+        {
             self.doubted |= self.swept;
             return Ok(known);
         }
@@ -473,6 +476,12 @@ impl Upload {
         Progress::add(&progress.bytes_new, new.plain_len.into());
         Progress::add(&progress.bytes_stored, new.stored_len() as u64);
         self.pack(&new).await
+    }
+
+    /// The id of one of this upload's stripes, if that is certain to be on the nodes.
+    fn placed_stripe(&self, sequence: u64) -> Option<StripeId> {
+        let is_idle = self.board.fates.lock().pending == 0;
+        if is_idle { self.spine.packer.resolve(sequence) } else { None }
     }
 
     /// Charges `bytes` to the quota, or fails if they do not fit.

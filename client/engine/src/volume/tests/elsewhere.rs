@@ -152,6 +152,31 @@ async fn a_renamed_file_keeps_its_old_name_in_the_vault_while_its_change_is_held
 }
 
 #[tokio::test]
+async fn a_good_copy_of_a_lost_file_is_uploaded_again() {
+    // The index has the chunks of a large upload, and the previous version those of a small one.
+    for (name, len) in [("copy", 1 << 20), ("file", 100_000)] {
+        let bytes = noise(1, len);
+        let setup = Setup::new().await;
+        change(&setup.device, async |writer| {
+            writer.know_chunks(true).await.unwrap();
+            put(writer, "file", &bytes).await;
+        })
+        .await;
+        let mount = volume_of(&setup.device).await;
+        let Content::Chunks(chunks) = mount.base().reader.get(b"file").await.unwrap().unwrap().content else {
+            panic!()
+        };
+        delete(&setup, &[chunks[0].pointer.sealed().unwrap().stripe].into());
+        mount.write(name, 0, &bytes).await;
+        if name != "file" {
+            mount.with(|view| view.remove(TOP, b"file", false)).await.unwrap();
+        }
+        mount.flush().await.unwrap();
+        assert!(stored_afresh(&setup).await == Files::from([(name.into(), bytes)]));
+    }
+}
+
+#[tokio::test]
 async fn folders_that_one_device_removes_while_another_writes_there_keep_their_modes() {
     for mount_removes in [false, true] {
         let setup = Setup::new().await;

@@ -87,6 +87,16 @@ impl Bulk {
         self.preparer.sealers.known.lock().clear();
     }
 
+    /// See [`Sealers::verify`].
+    pub(super) async fn verify(&self, chunks: Vec<Sealed>) -> Result<Vec<Sealed>, SessionError> {
+        let placed = |sequence| self.state.lock().packer.resolve(sequence);
+        let mut verified = Vec::with_capacity(chunks.len());
+        for chunk in chunks {
+            verified.push(self.preparer.sealers.verify(&self.destination, chunk, &placed).await?);
+        }
+        Ok(verified)
+    }
+
     pub(super) fn is_sending(&self) -> bool {
         self.state.lock().under_way > 0
     }
@@ -198,7 +208,7 @@ impl Shipment {
     fn try_pack(&self, state: &mut State, chunk: &Sealed) -> Option<ChunkRef> {
         let (bulk, sealers) = (&self.bulk, &self.bulk.preparer.sealers);
         let new = match chunk {
-            Sealed::Known(known) => return Some(known.clone()),
+            Sealed::Known { chunk, .. } => return Some(chunk.clone()),
             Sealed::New(new) => new,
         };
         if let Some(known) = sealers.remembered(&new.id) {

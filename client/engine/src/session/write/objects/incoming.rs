@@ -114,6 +114,7 @@ impl Incoming {
     /// Hands the next chunks of a large file to the line. It needs the writer only for moments.
     async fn ship(&mut self, chunks: Vec<Sealed>) -> Result<&Shipment, ObjectError> {
         let bulk = self.lease.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
+        let chunks = bulk.verify(chunks).await?;
         self.shipment.get_or_insert_with(|| Shipment::new(bulk.clone())).queue().await?;
         let new = chunks.iter().map(|chunk| if let Sealed::New(new) = chunk { new.stored_len() as u64 } else { 0 });
         let new = new.sum();

@@ -1,0 +1,97 @@
+//! Asks the nodes whether they can still serve a chunk, before an upload refers to it instead of storing it again.
+//!
+//! The chunk index and a file's previous version only say that a chunk was stored once. The bytes at hand may be the
+//! last copy, and their owner may delete them as soon as the upload succeeds. So a chunk is stored again unless its
+//! stripe is readable right now, even if the missing nodes may return.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use potluck_proto::id::StripeId;
+use potluck_proto::sync::Mutex;
+use tokio::time::Instant;
+
+use super::destination::Destination;
+use super::intake::Named;
+use super::sealers::{Sealed, Sealers};
+use crate::cluster::Cluster;
+use crate::session::SessionError;
+use crate::vault::VaultError;
+use crate::vault::entry::ChunkRef;
+
+/// How long the nodes' answer about a stripe counts. A gateway's writer lives much longer.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Most stripes whose confirmations are remembered.
+const CONFIRMATION_LIMIT: usize = 4096;
+
+/// The stripes that the nodes have recently confirmed as readable.
+#[derive(Default)]
+pub(super) struct ConfirmedStripes {
+    confirmed_at: Mutex<HashMap<StripeId, Instant>>,
+    trusts_all: AtomicBool,
+}
+
+impl ConfirmedStripes {
+    /// Counts every stripe as confirmed, apart from those that the writer knows to be lost.
+    pub(super) fn trust_all(&self) {
+        self.trusts_all.store(true, Ordering::Relaxed);
+    }
+
+    fn contains(&self, stripe: &StripeId) -> bool {
+        let is_recent = |confirmed: &Instant| confirmed.elapsed() < CONFIRMATION_LIFETIME;
+        self.trusts_all.load(Ordering::Relaxed) || self.confirmed_at.lock().get(stripe).is_some_and(is_recent)
+    }
+
+    fn insert(&self, stripe: StripeId) {
+        let mut confirmed_at = self.confirmed_at.lock();
+        if confirmed_at.len() >= CONFIRMATION_LIMIT {
+            confirmed_at.clear();
+        }
+        confirmed_at.insert(stripe, Instant::now());
+    }
+}
+
+/// Gives the id of one of the upload's own stripes by its sequence number, once that stripe is on the nodes.
+pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync);
+
+impl Sealers {
+    /// Whether a known chunk can be read. If not, the upload no longer deduplicates against its stripe.
+    pub(super) async fn may_reuse(&self, cluster: &Cluster, chunk: &ChunkRef, placed: PlacedStripes<'_>) -> bool {
+        // A stripe that is still on its way either arrives or fails the upload.
+        let Ok(pointer) = chunk.pointer.resolve(placed) else { return true };
+        if !self.lost.contains(&pointer.stripe) {
+            if self.confirmed.contains(&pointer.stripe) {
+                return true;
+            }
+            if Box::pin(cluster.missing_among_present(&[pointer.stripe])).await.stripes.is_empty() {
+                self.confirmed.insert(pointer.stripe);
+                return true;
+            }
+            self.lost.extend([pointer.stripe]);
+        }
+        self.known.lock().remove(&chunk.id);
+        false
+    }
+
+    /// Replaces a duplicate that cannot be read by another copy, or seals its bytes as a new chunk.
+    pub(super) async fn verify(
+        self: &Arc<Self>,
+        destination: &Destination,
+        mut sealed: Sealed,
+        placed: PlacedStripes<'_>,
+    ) -> Result<Sealed, SessionError> {
+        // Each round rules out one of the stripes that have the chunk.
+        while let Sealed::Known { chunk, plain } = &sealed
+            && !self.may_reuse(&destination.cluster, chunk, placed).await
+        {
+            let sealers = self.clone();
+            let named = Named { id: chunk.id, plain: plain.clone() };
+            let seal = move || sealers.with_sealer(|sealer| sealers.seal_one(sealer, named));
+            sealed = destination.executor.run(seal).await?.map_err(VaultError::from)?;
+        }
+        Ok(sealed)
+    }
+}
