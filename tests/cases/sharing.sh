@@ -110,7 +110,7 @@ case_a_change_beats_a_removal_and_a_new_mode() {
     echo ours >m/b
     echo theirs | tee n/a n/c n/d/new >n/e
     theirs_first
-    shows a:theirs b:ours c:theirs d/new:theirs e:theirs moved:1
+    shows a:theirs b:ours c:theirs d/new:theirs moved:theirs
     has_mode m/c 644
 }
 
@@ -151,6 +151,38 @@ case_a_write_to_a_replaced_open_file_is_kept() {
     potluck mount --flush m
     eventually diff -r m n
     shows a!:1 a!:ours a:theirs d/b:1 d/b:ours
+}
+
+case_a_database_that_is_open_on_two_computers_is_never_mixed() {
+    vault
+    two_mounts
+    calls <<'SCRIPT'
+import glob, sqlite3, subprocess, time
+def flush(folder, *home): subprocess.run(["potluck", "mount", "--flush", folder, *home], check=True)
+def add(base, who): base.executemany("insert into t values (?, randomblob(200))", [(who,)] * 100); base.commit()
+def until(holds):
+    while not holds(): time.sleep(0.1)
+def rows(path):
+    base = sqlite3.connect(path)
+    assert base.execute("pragma integrity_check").fetchall() == [("ok",)]
+    return dict(base.execute("select who, count(*) from t group by who"))
+
+left_open = sqlite3.connect("m/a.db")
+left_open.executescript("pragma journal_mode=wal; create table t (who, a); create index i on t (a)")
+add(left_open, "both")
+flush("m")
+until(lambda: os.path.exists("n/a.db-wal") and os.path.getsize("n/a.db-wal") == os.path.getsize("m/a.db-wal"))
+elsewhere = sqlite3.connect("n/a.db")
+add(elsewhere, "theirs")
+elsewhere.close()
+flush("n", "--home", "other")
+until(lambda: not os.path.exists("m/a.db-wal"))
+add(left_open, "ours")
+left_open.close()
+flush("m")
+assert rows("m/a.db") == {"both": 100, "theirs": 100}
+assert [rows(copy) for copy in glob.glob("m/a (conflict *).db")] == [{"both": 100, "ours": 100}]
+SCRIPT
 }
 
 case_commits_at_the_same_time_lose_nothing() {

@@ -4,6 +4,8 @@
 //! corrupts both kinds, so merging, undoing and restoring treat a group as one unit. This module is their only
 //! definition. It works on a tree's keys, and reads no contents.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 /// What SQLite appends to a database's name for the write-ahead log, and for the rollback journal.
@@ -13,6 +15,9 @@ pub(crate) const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
 pub(crate) const COMPANION_SUFFIXES: [&str; 3] = ["-wal", "-journal", WAL_INDEX_SUFFIX];
 
 const WAL_INDEX_SUFFIX: &str = "-shm";
+
+/// Every page size of SQLite is a multiple of this, in bytes.
+pub(crate) const SMALLEST_PAGE: u64 = 512;
 
 /// The name of a Git repository's folder.
 pub(crate) const REPOSITORY: &str = ".git";
@@ -51,6 +56,60 @@ impl FileGroup {
         match self {
             Self::Database(key) | Self::Repository(key) => key,
         }
+    }
+
+    /// The key of the member that is named like `member`, in the same kind of group at another `root`.
+    pub(crate) fn relocate(&self, member: &[u8], root: &[u8]) -> Bytes {
+        [root, member.strip_prefix(&self.root()[..]).unwrap_or_default()].concat().into()
+    }
+
+    /// The same kind of group at another root, whatever its name.
+    pub(crate) fn at(&self, root: Bytes) -> Self {
+        match self {
+            Self::Database(_) => Self::Database(root),
+            Self::Repository(_) => Self::Repository(root),
+        }
+    }
+
+    /// Whether this key is in the group.
+    pub(crate) fn contains(&self, key: &Bytes) -> bool {
+        key.starts_with(self.root()) && Self::of(key).as_ref() == Some(self)
+    }
+
+    /// The group's members in a map of keys.
+    pub(crate) fn members_in<'m, V>(&self, map: &'m BTreeMap<Bytes, V>) -> Vec<(&'m Bytes, &'m V)> {
+        match self {
+            Self::Database(database) => {
+                self.companions().chain([database.clone()]).filter_map(|key| map.get_key_value(&key)).collect()
+            }
+            Self::Repository(folder) => {
+                map.range(folder.clone()..).take_while(|(key, _)| key.starts_with(folder)).collect()
+            }
+        }
+    }
+
+    /// The keys that a database's journals would have. A repository has none.
+    pub(crate) fn companions(&self) -> impl Iterator<Item = Bytes> {
+        let suffixes = if matches!(self, Self::Database(_)) { &COMPANION_SUFFIXES[..] } else { &[] };
+        suffixes.iter().map(|suffix| [self.root(), suffix.as_bytes()].concat().into())
+    }
+
+    /// Whether the name of this member shows a group. That of a database file alone does not.
+    pub(crate) fn is_implied_by(&self, member: &[u8]) -> bool {
+        matches!(self, Self::Repository(_)) || member != self.root()
+    }
+
+    /// Whether the root may have this size. `travel` and `travel-journal` are a group only if the first one can be a
+    /// database. An encrypted database shows no more than its size.
+    pub(crate) fn allows_root_size(&self, size: u64) -> bool {
+        matches!(self, Self::Repository(_)) || size.is_multiple_of(SMALLEST_PAGE)
+    }
+
+    /// Whether creating, changing or deleting a member of this size changes the group. Folders and reader traces do
+    /// not. Nor does Git's index, which `git status` rewrites, although a repository needs it.
+    pub(crate) fn is_significant(&self, member: &[u8], size: u64) -> bool {
+        let is_index = matches!(self, Self::Repository(root) if member.strip_prefix(&root[..]) == Some(b"index"));
+        !member.ends_with(b"/") && !is_index && !self.is_reader_trace(member, size)
     }
 
     /// Whether a member of this size is something that mere readers leave behind. Creating, changing or deleting

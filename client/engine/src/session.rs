@@ -11,6 +11,7 @@ mod clock;
 mod copies;
 mod environment;
 pub mod error;
+mod file_groups;
 #[doc(hidden)]
 pub mod gifts;
 pub(crate) mod history;

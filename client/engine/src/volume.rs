@@ -10,6 +10,7 @@ mod line;
 mod offline;
 mod paths;
 mod reading;
+mod rebase;
 mod room;
 mod search;
 pub mod settings;
@@ -31,6 +32,7 @@ use self::conflicts::{new_conflicts, note_conflicts};
 pub use self::error::VolumeError;
 use self::line::may_be_absence;
 use self::reading::Reading;
+use self::rebase::IfUnreadable;
 use self::room::Space;
 pub use self::settings::{Settings, Shows};
 pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
@@ -87,6 +89,8 @@ pub struct Volume {
     uploads: Mutex<Uploads>,
     /// One upload runs at a time. The value is the journal's position up to which all is committed.
     committed: tokio::sync::Mutex<u64>,
+    /// One job at a time compares the base with a newer one, and replaces it.
+    rebasing: tokio::sync::Mutex<()>,
     /// One job at a time replaces the staging's small files.
     recording: Arc<tokio::sync::Mutex<()>>,
     /// An upload should begin now: writers are short of room, or have staged plenty.
@@ -117,7 +121,7 @@ impl Volume {
         }
         session.cluster().spare_absent_nodes(state.is_recalled());
         let (base, space) = tokio::join!(Base::of(session, state.clone(), None), Space::first(session));
-        Arc::new(Self {
+        let volume = Arc::new(Self {
             session: session.clone(),
             view: Arc::new(Mutex::new(View::new(base, staging, settings.clone(), session.host().into()))),
             settings,
@@ -130,11 +134,14 @@ impl Volume {
             space: Mutex::new(space),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
+            rebasing: tokio::sync::Mutex::default(),
             recording: Arc::default(),
             pressed: Notify::new(),
             growing: Notify::new(),
             events,
-        })
+        });
+        Box::pin(volume.resume_staging()).await;
+        volume
     }
 
     /// Uploads changes and follows other devices, until it is dropped.
@@ -170,15 +177,11 @@ impl Volume {
     }
 
     /// Shows the vault's newest state.
-    async fn refresh(&self) -> Result<(), SessionError> {
+    async fn refresh(&self) -> Result<(), UploadError> {
         let before = self.base();
         let base = self.base_after(&before).await?;
-        let mut view = self.view();
         // An upload that has ended meanwhile knows better. After any other change, the next look comes soon enough.
-        if Arc::ptr_eq(&view.base, &before) {
-            view.base = Arc::new(base);
-        }
-        Ok(())
+        Box::pin(self.switch_base(&before, base, IfUnreadable::Fail)).await
     }
 
     async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
@@ -198,6 +201,15 @@ impl Volume {
             new.retain(|conflict| !self.view().changes().contains_key(&conflict.copy));
             new.into_iter().for_each(|conflict| self.tell_conflict(conflict));
         }
+        for conflict in base.state.conflicts.iter().filter(|conflict| !before.state.conflicts.contains(conflict)) {
+            self.tell_conflict(conflict.clone());
+        }
+        self.save_conflicts().await;
+        Ok(base)
+    }
+
+    /// Keeps the conflicts that were told for `status`.
+    async fn save_conflicts(&self) {
         let unsaved = std::mem::take(&mut *self.unsaved.lock());
         if !unsaved.is_empty() {
             let (session, now_ms) = (self.session.clone(), self.session.now_ms());
@@ -207,7 +219,6 @@ impl Volume {
             };
             let _ = off_thread(note).await;
         }
-        Ok(base)
     }
 
     /// Runs an operation once, with the tree nodes at hand.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::local::begins;
-use crate::file_group::JOURNAL_SUFFIXES;
+use crate::file_group::{JOURNAL_SUFFIXES, SMALLEST_PAGE};
 use crate::known_paths::DatabaseFolder;
 use crate::os::FileMetadata;
 use crate::os::metadata::Stat;
@@ -17,9 +17,6 @@ use crate::os::metadata::Stat;
 const QUIET: Duration = Duration::from_secs(30 * 86_400);
 
 pub(crate) const HEADER: &[u8] = b"SQLite format 3\0";
-
-/// Every size of a page is a multiple of this, in bytes.
-const SMALLEST_PAGE: u64 = 512;
 
 /// Whether a file has the size of a database. An encrypted one shows no more than that, and its logs.
 pub(crate) fn may_be_one(size: u64) -> bool {

@@ -5,24 +5,33 @@
 //! with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other side has
 //! changed something in it. Nothing that either side wrote is lost.
 //!
+//! A [file group](crate::file_group) comes from one side as a whole. An edit of a file that the other side has renamed
+//! stays under the old name, and is reported as a conflict with the new one.
+//!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
 //! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
 //! base, changes nothing.
 
+mod groups;
 mod history;
+mod renames;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use self::groups::GroupMerger;
 pub(crate) use self::history::History;
+use self::renames::OrphanedEdit;
+pub(crate) use self::renames::RenameSearch;
 use super::entry::Entry;
 use super::keys::VaultKeys;
 use super::path::{self, PATH_LIMIT};
-use super::tree::{Change, Diff, Root, Scan, get};
+use super::tree::{Change, Diff, Difference, Root, Scan, get};
 use super::{NodeStore, VaultError};
 use crate::dates::utc;
+use crate::file_group::FileGroup;
 
 /// Longest file name on common file systems, in bytes.
 const NAME_LIMIT: usize = 255;
@@ -88,7 +97,8 @@ impl Base {
 pub struct Conflict {
     /// The path; it has the later version, or is a directory now.
     pub path: Bytes,
-    /// Where the earlier version, or the file in the directory's place, was saved.
+    /// Where the earlier version, or the file in the directory's place, was saved. If one side has renamed a file to
+    /// `path` while the other has edited it, this is the old name, which has the edit.
     pub copy: Bytes,
 }
 
@@ -135,11 +145,16 @@ pub(crate) async fn merge_by<S: NodeStore>(
     let mut displaced: BTreeSet<Bytes> = BTreeSet::new();
     // Directories above the current key that one side has removed, each with the side that still has it.
     let mut emptied: Vec<File<'_>> = Vec::new();
+    let mut groups = GroupMerger::new(store, keys, &base, [ours, theirs]);
+    let mut orphaned_edits = Vec::new();
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
     while let Some(difference) = diff.next(store).await? {
-        let (key, our, their) = (difference.key, difference.left, difference.right);
-        let old = base.get(store, keys, &key).await?;
+        let old = base.get(store, keys, &difference.key).await?;
+        orphaned_edits.extend(OrphanedEdit::of(keys, old.as_ref(), &difference));
+        let Difference { left: our, right: their, .. } = &difference;
         let verdict = decide(keys, old.as_ref(), (our.as_ref(), ours.time_ms), (their.as_ref(), theirs.time_ms));
+        let verdict = groups.overrule(verdict, &difference).await?;
+        let Difference { key, left: our, right: their } = difference;
         let ours_stays = verdict.is_ours();
         let (kept, lost) = if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
         if let Verdict::Both { .. } = verdict {
@@ -183,11 +198,19 @@ pub(crate) async fn merge_by<S: NodeStore>(
         changes.push((copy.clone(), Some(entry)));
         conflicts.push(Conflict { path, copy });
     }
+    orphaned_edits.append(&mut groups.orphans);
+    for displaced in groups.displaced {
+        let (copy, members) = displaced.conflict_copy(store, keys, [&ours.files, &theirs.files], history).await?;
+        conflicts.push(copy);
+        changes.extend(members.into_iter().map(|(key, entry)| (key, Some(entry))));
+    }
+    conflicts.extend(renames::conflicts(store, keys, &base, [ours, theirs], orphaned_edits).await?);
+    conflicts.sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
     changes.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(Merged { changes, conflicts })
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Ours,
     Theirs,
@@ -195,7 +218,7 @@ enum Verdict {
 }
 
 impl Verdict {
-    fn is_ours(&self) -> bool {
+    fn is_ours(self) -> bool {
         matches!(self, Self::Ours | Self::Both { ours_first: true })
     }
 }
@@ -241,14 +264,29 @@ async fn free_name<S: NodeStore>(
         let name = copy_name(path, entry, side, number);
         let mut free = !taken.contains(&name);
         for root in sides {
-            free = free && get(store, keys, root, &name).await?.is_none();
-            free = free && Scan::new(keys, root, path::dir_of(&name)).next(store).await?.is_none();
+            free = free && is_free(store, keys, root, &name).await?;
         }
         if free {
             return Ok(name);
         }
         number += 1;
     }
+}
+
+/// Whether a tree has no file and no directory of this name, and no journal that would belong to such a file.
+pub(crate) async fn is_free<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    root: &Root,
+    key: &Bytes,
+) -> Result<bool, VaultError> {
+    let name = key.slice(..key.len() - usize::from(key.ends_with(b"/")));
+    for file in FileGroup::Database(name.clone()).companions().chain([name.clone()]) {
+        if get(store, keys, root, &file).await?.is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(Scan::new(keys, root, path::dir_of(&name)).next(store).await?.is_none())
 }
 
 /// `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
@@ -281,7 +319,8 @@ pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
     let is_dated = name[start..end]
         .split(|&byte| byte == b' ')
         .any(|word| word.len() == "2000-01-01".len() && word.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-'));
-    is_dated.then(|| [dir, &name[..start], &name[end + 1..]].concat().into())
+    let slash = if copy.ends_with(b"/") { &b"/"[..] } else { b"" };
+    is_dated.then(|| [dir, &name[..start], &name[end + 1..], slash].concat().into())
 }
 
 /// The longest prefix of `bytes` within `limit` that does not split a UTF-8 character.

@@ -7,6 +7,7 @@
 mod apply;
 mod cache;
 mod diff;
+mod group_state;
 mod missing;
 mod node;
 mod outline;
@@ -18,6 +19,7 @@ mod sieve;
 pub use self::apply::{Change, apply};
 pub use self::cache::NodeCache;
 pub use self::diff::{Diff, Difference};
+pub(crate) use self::group_state::GroupState;
 pub use self::missing::{Missing, without};
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};

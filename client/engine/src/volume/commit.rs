@@ -2,12 +2,16 @@
 //!
 //! If the vault has another version than a change was based on, that version becomes a conflict copy. The mount's
 //! version keeps the name, since a program may still be writing to it. Another device's change beats a removal and a
-//! mere change of metadata. If a file collides with a folder, the file becomes the conflict copy.
+//! mere change of metadata. If a file collides with a folder, the file becomes the conflict copy. For a file
+//! group, these rules apply to all members at once.
 //!
 //! A change that cannot be stored is *held*: it stays staged, and the others go without it. So does the change at the
-//! name from which its file was renamed, or the vault would have neither, and any put that needs such a name.
+//! name from which its file was renamed, or the vault would have neither, and any put that needs such a name, and
+//! the other members of its file group.
 
 mod error;
+mod groups;
+mod renames;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -15,10 +19,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::error::UploadError;
+use self::groups::GroupOutcome;
 use super::search::Search;
 use super::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
 use super::view::Base;
 use crate::cluster::ReadError;
+use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::{Found, Salvage};
 use crate::session::{Former, Progress, Reader, Session, SessionError, Writer, is_loss};
@@ -37,7 +43,9 @@ pub(super) struct Commit {
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held: BTreeSet<Bytes>,
-    /// Why the first of them is, unless the scope is the reason.
+    /// The file groups that stay as another writer has left them.
+    yielded: BTreeSet<FileGroup>,
+    /// Why the first held change is, unless the scope is the reason.
     pub(super) why: Option<UploadError>,
     /// Files with so many bytes of zeros in the place of lost ones.
     pub(super) zeroed: Vec<(Bytes, u64)>,
@@ -48,6 +56,8 @@ enum Step {
     /// Another device's version stays.
     Yield,
     Remove,
+    /// The mount has renamed a file to this key, and another device has since given it this entry under the old name.
+    Follow(Entry),
     Put {
         entry: Entry,
         /// The vault has another version at this key, or none.
@@ -68,6 +78,8 @@ struct Preparing<'a> {
     /// Where the origins are that a prune may have moved.
     found: Arc<Found>,
     progress: &'a Progress,
+    /// The file groups among the changes.
+    groups: BTreeMap<FileGroup, GroupOutcome>,
 }
 
 impl Commit {
@@ -78,9 +90,13 @@ impl Commit {
         progress: &Progress,
     ) -> Result<Self, UploadError> {
         let (commit, before, found) = (Self::default(), session.reader(writer.base()), Arc::default());
-        let mut work = Preparing { commit, session, writer, before, frozen, scope, found, progress };
+        let mut work =
+            Preparing { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
+        work.decide_groups().await?;
         work.find_origins(search).await?;
-        let steps = work.steps().await?;
+        let mut steps = work.steps().await?;
+        work.follow_renames(&mut steps).await?;
+        Box::pin(work.copy_conflicting_groups(&steps)).await?;
         work.apply(steps).await?;
         Ok(work.commit)
     }
@@ -97,7 +113,7 @@ impl Commit {
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
-        Ok(Landed { versions: self.versions, drafts, held: self.held })
+        Ok(Landed { versions: self.versions, drafts, held: self.held, yielded: self.yielded })
     }
 }
 
@@ -152,12 +168,18 @@ impl Preparing<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
+        let mut held_groups = HashSet::new();
         while let Some(key) = held.pop() {
             steps.remove(key);
             if !self.commit.held.insert(key.clone()) {
                 continue;
             }
             held.extend(clashing(frozen, key));
+            if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
+                && held_groups.insert(group.clone())
+            {
+                held.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
+            }
             if let Some(Draft { origin, .. }) = frozen.changes[key].draft.as_deref()
                 && let Some((source, change)) = frozen.changes.get_key_value(&origin.key)
                 && change.based == Some(Version::of(&origin.entry))
@@ -186,9 +208,13 @@ impl Preparing<'_> {
 
     /// `None` if the change is out of the scope.
     async fn step(&mut self, key: &Bytes, change: &Change) -> Result<Option<Step>, SessionError> {
+        let outcome = self.outcome_of(key);
+        if outcome == Some(GroupOutcome::Theirs) {
+            return Ok(Some(Step::Yield));
+        }
         let old = self.before.get(key).await?;
         let was = old.as_ref().map(Version::of);
-        let foreign = old.clone().filter(|old| self.is_foreign(key, change, old)).map(Box::new);
+        let foreign = old.clone().filter(|old| outcome.is_none() && self.is_foreign(key, change, old)).map(Box::new);
         let Some(draft) = &change.draft else {
             return Ok(Some(if old.is_some() && foreign.is_none() { Step::Remove } else { Step::Yield }));
         };
@@ -234,12 +260,23 @@ impl Preparing<'_> {
             if matches!(step, Step::Remove) && (!is_folder || self.is_emptied(key, &removed).await?) {
                 self.writer.remove_entry(key.clone()).await?;
                 removed.insert(key.clone());
+                if self.outcome_of(key).is_some() {
+                    self.commit.news.push((key.clone(), Version::ABSENT));
+                }
             }
             self.commit.versions.insert(key.clone(), None);
         }
         let mut folders = HashSet::new();
         for (key, step) in steps {
-            let Step::Put { entry, is_new, foreign } = step else { continue };
+            let (entry, is_new, foreign) = match step {
+                Step::Put { entry, is_new, foreign } => (entry, is_new, foreign),
+                // These are not the mount's contents, so its open files and later changes must not build on them.
+                Step::Follow(theirs) => {
+                    self.put(&key, theirs).await?;
+                    continue;
+                }
+                Step::Yield | Step::Remove => continue,
+            };
             self.commit.versions.insert(key.clone(), Some(Version::of(&entry)));
             if is_new {
                 self.commit.news.push((key.clone(), Version::of(&entry)));

@@ -3,8 +3,10 @@
 
 use std::collections::HashSet;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::{Reader, StateFile, VaultFolder};
 use crate::vault::merge::{Conflict, original_of};
@@ -31,6 +33,12 @@ pub async fn new_conflicts(before: &Reader, after: &Reader) -> Vec<Conflict> {
         }
     }
     gained.retain(|conflict| !lost.contains(path::name(&conflict.copy)));
+    // The copy of a database stands for those of its journals.
+    let copies = HashSet::<Bytes>::from_iter(gained.iter().map(|conflict| conflict.copy.clone()));
+    gained.retain(|Conflict { copy, .. }| match FileGroup::of(copy) {
+        Some(FileGroup::Database(database)) => database == *copy || !copies.contains(&database),
+        _ => true,
+    });
     gained
 }
 
@@ -74,7 +82,7 @@ pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) 
 pub(crate) async fn open_conflicts(vault: &VaultFolder, files: &Reader) -> Vec<NotedConflict> {
     let mut open = Vec::new();
     for noted in vault.read_state::<NotedConflicts>().unwrap_or_default().0 {
-        if !matches!(files.get(&noted.key).await, Ok(None)) {
+        if !matches!(files.lookup(&noted.key).await, Ok(None)) {
             open.push(noted);
         }
     }

@@ -1,8 +1,8 @@
 //! Keeps the names of all present files on this computer, so that any folder can be used without the line.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use super::rebase::IfUnreadable;
 use super::{Base, Shows, Volume};
 use crate::session::SessionError;
 
@@ -43,10 +43,6 @@ impl Volume {
         }
         let Some(state) = self.session.last_state().await else { return false };
         let base = Base::of(&self.session, state, Some(&before)).await;
-        let mut view = self.view();
-        if Arc::ptr_eq(&view.base, &before) {
-            view.base = Arc::new(base);
-        }
-        true
+        Box::pin(self.switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
     }
 }

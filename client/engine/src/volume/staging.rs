@@ -8,6 +8,7 @@ mod changes;
 mod disk;
 mod draft;
 mod format;
+mod groups;
 mod journal;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,6 +28,7 @@ pub(super) use self::draft::{Draft, Fill, Metadata, Origin, Version};
 use self::format::Sent;
 pub(super) use self::journal::Data;
 use self::journal::{Journal, POSITION_LIMIT};
+use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::home::is_full;
 
@@ -139,7 +141,7 @@ pub(super) struct Put {
 /// The changes at one moment, for one commit.
 pub(super) struct Frozen {
     pub(super) changes: BTreeMap<Bytes, Change>,
-    position: u64,
+    pub(super) position: u64,
     time_ms: u64,
     sent: Sent,
 }
@@ -176,6 +178,8 @@ pub(super) struct Landed {
     pub(super) drafts: HashMap<u64, Arc<Draft>>,
     /// The keys whose changes the commit has left out.
     pub(super) held: BTreeSet<Bytes>,
+    /// The file groups whose changes it has dropped in favour of another writer's.
+    pub(super) yielded: BTreeSet<FileGroup>,
 }
 
 /// The changes at the moment before a new file made them more than a small save.
@@ -191,6 +195,8 @@ pub struct Staging {
     journal: Journal,
     changes: Changes,
     sent: Sent,
+    /// The journal has the base of the changes. Otherwise the next frame records it.
+    has_base_record: bool,
     /// Any commit outdates it.
     small_save: Option<SmallSave>,
     limit: u64,
@@ -238,7 +244,16 @@ impl Staging {
         // If damage has cut the journal short, later versions are unknown to it and must not be overwritten.
         sent.retain(|_, frozen| *frozen <= position);
         let is_unrecorded = Arc::new(true.into());
-        let mut staging = Self { journal, changes, sent, small_save: None, limit: u64::MAX, torn, is_unrecorded };
+        let mut staging = Self {
+            journal,
+            changes,
+            sent,
+            has_base_record: false,
+            small_save: None,
+            limit: u64::MAX,
+            torn,
+            is_unrecorded,
+        };
         match staging.record() {
             Err(error) if !is_full(&error) => Err(failed(error)),
             _ => Ok(staging),
@@ -285,6 +300,17 @@ impl Staging {
 
     pub(super) fn changes(&self) -> &BTreeMap<Bytes, Change> {
         &self.changes.by_key
+    }
+
+    /// The heads of the state that the changes were made on, if there are changes and those are known.
+    pub(super) fn base(&self) -> Option<&Bytes> {
+        self.changes.base.as_ref().filter(|_| !self.changes().is_empty())
+    }
+
+    /// Notes the heads of the state that further changes are made on.
+    pub(super) fn set_base(&mut self, heads: Bytes) {
+        self.has_base_record &= self.changes.base.as_ref() == Some(&heads);
+        self.changes.base = Some(heads);
     }
 
     /// Bytes of files that wait.
@@ -362,10 +388,14 @@ impl Staging {
         (key, Record::Set(Change { based, draft, since_ms, made }))
     }
 
-    fn append(&mut self, records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
+    fn append(&mut self, mut records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
         self.record()?;
+        if !self.has_base_record {
+            records.extend(self.changes.base.clone().map(|heads| (Bytes::new(), Record::Base(heads))));
+        }
         let made = self.journal.end;
         let data = self.journal.append(&format::put_records(&records), bytes)?;
+        self.has_base_record = true;
         let applied = records.into_iter().try_for_each(|(key, record)| self.changes.apply(key, record, made, &data));
         applied.ok_or_else(|| io::Error::other("an edit names a file that is not staged"))
     }
@@ -420,7 +450,9 @@ impl Staging {
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
         self.small_save = None;
         let mut done = Vec::new();
-        for (key, mut change) in std::mem::take(&mut self.changes).by_key {
+        let Changes { by_key, base, .. } = std::mem::take(&mut self.changes);
+        self.changes.base = base;
+        for (key, mut change) in by_key {
             if landed.held.contains(&key) {
                 self.changes.insert(key, change);
                 continue;
@@ -446,6 +478,8 @@ impl Staging {
     /// checkpoint and no announcement may come in between.
     pub(super) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused = self.journal.retire();
+        // A checkpoint without changes leaves the base out.
+        self.has_base_record &= !self.changes().is_empty();
         let (sync, state) = (self.sync_without(&unused), format::put_state(self.journal.end, &self.changes));
         let (disk, is_settled) = (self.journal.disk.clone(), self.sent.is_empty());
         let done = self.changes().is_empty().then(|| format!("{:016x}{DONE}", self.journal.end));

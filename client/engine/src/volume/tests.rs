@@ -17,6 +17,7 @@ use crate::session::tests::{Setup, losses};
 use crate::vault::entry::{Content, Entry, Kind};
 
 mod elsewhere;
+mod groups;
 
 const TOP: u64 = 1;
 

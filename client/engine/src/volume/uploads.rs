@@ -16,10 +16,11 @@ use tokio::time::Instant;
 use super::VolumeError;
 use super::commit::{Commit, UploadError};
 use super::line::may_be_absence;
+use super::rebase::{IfUnreadable, OldBase, RebasePlan};
 use super::staging::{Change, Frozen, Scope, Staging, Waiting};
 use super::{Event, Volume, off_thread};
 use crate::human;
-use crate::session::{Progress, Session, SessionError};
+use crate::session::{Progress, Session, SessionError, State};
 
 /// Interval between two looks at the staging.
 const TICK: Duration = Duration::from_millis(500);
@@ -308,6 +309,19 @@ impl Volume {
         self.upload(scope, Staging::freeze, progress).await
     }
 
+    /// Freezes the changes for a commit onto `base`, with the pins that their file groups need there.
+    async fn freeze_for(
+        &self,
+        base: &State,
+        freeze: fn(&mut Staging, u64) -> Frozen,
+    ) -> Result<Option<Frozen>, UploadError> {
+        let _turn = self.rebasing.lock().await;
+        let plan = self.plan_rebase(OldBase::Known(&self.base().state), base, 0, IfUnreadable::Fail).await?;
+        let mut view = self.view();
+        self.stage_plan(&mut view, plan)?;
+        Ok(view.staging.as_mut().map(|staging| freeze(staging, self.session.now_ms())))
+    }
+
     fn upload<'a>(
         &'a self,
         scope: Scope,
@@ -320,8 +334,8 @@ impl Volume {
                 self.session.cluster().try_refresh().await;
             }
             let mut writer = self.session.writer().await?;
-            let frozen = self.view().staging.as_mut().map(|staging| freeze(staging, self.session.now_ms()));
-            let Some(frozen) = frozen else { return Ok(Left::default()) };
+            let Some(frozen) = self.freeze_for(writer.base(), freeze).await? else { return Ok(Left::default()) };
+            let is_on_shown_base = writer.base().files_id() == self.base().state.files_id();
             let bytes: u64 = frozen.changes.values().map(Change::bytes).sum();
             if bytes >= INDEXED || is_retry {
                 writer.know_chunks(false).await?;
@@ -336,6 +350,7 @@ impl Volume {
             let (turn, news) = (self.recording.clone().lock_owned().await, std::mem::take(&mut commit.news));
             let announce = self.view().staging.as_mut().map(|staging| staging.announce(&frozen, news));
             off_thread(move || announce.map_or(Ok(()), |job| job()).map(|()| drop(turn))).await?;
+            let own_files = writer.files_id().await?;
             let committed = writer.commit().await?;
             commit.conflicts.drain(..).chain(committed.conflicts).for_each(|both| self.tell_conflict(both));
             for (key, bytes) in commit.zeroed.drain(..) {
@@ -346,14 +361,23 @@ impl Volume {
             let space = space.after(&self.session, committed.bytes_stored).await;
             let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
             let landed = commit.landed(&frozen, &base).await?;
+            let held = landed.held.clone();
+            let turn = self.rebasing.lock().await;
+            let plan = if is_on_shown_base && base.state.files_id() == own_files {
+                RebasePlan::default()
+            } else {
+                let shown = self.base();
+                self.plan_rebase(OldBase::Known(&shown.state), &base.state, frozen.position, IfUnreadable::Fail).await?
+            };
             self.session.keep_own_commit(&base.state);
-            self.view().settle(frozen, &landed, base);
+            self.settle(frozen, landed, plan, base)?;
+            drop(turn);
             *self.space.lock() = space;
             // The cluster has the changes, so the upload counts even if the local disk fails now.
             if let Err(error) = self.checkpoint().await {
                 self.disk_failed(&error);
             }
-            Ok((landed.held, why))
+            Ok((held, why))
         })
     }
 }

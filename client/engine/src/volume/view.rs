@@ -5,6 +5,7 @@
 
 mod base;
 mod contents;
+mod databases;
 mod inodes;
 mod listing;
 mod names;
@@ -76,6 +77,8 @@ struct Held {
     is_past: bool,
     /// A stream has created it, so the kernel should cache none of it until it is closed.
     is_filled: bool,
+    /// The inodes of a database and of the journals that were opened beside it, if it is one of those.
+    database: Vec<u64>,
 }
 
 pub struct View {
@@ -266,9 +269,17 @@ impl View {
         }
     }
 
+    /// Shows another state below the staged changes. Their file groups must have been pinned.
+    pub(super) fn set_base(&mut self, base: Base) {
+        if let Some(staging) = &mut self.staging {
+            staging.set_base(base.state.encoded_heads());
+        }
+        self.base = Arc::new(base);
+    }
+
     /// Moves on to the base that a commit has made. Inodes of committed files stay valid, with their pages.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed, base: Base) {
-        self.base = Arc::new(base);
+        self.set_base(base);
         let Some(staging) = &mut self.staging else { return };
         for (key, change) in staging.settle(frozen, landed) {
             let (Some(draft), Some(ino)) = (change.draft, self.inodes.at(&key)) else { continue };

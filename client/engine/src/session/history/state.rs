@@ -76,12 +76,19 @@ pub struct State {
     pub(in crate::session) is_recalled: bool,
     /// The heads that the cluster has shown for it. A state from the past, or one that was rolled back, has none.
     pub(in crate::session) newest_heads: Arc<[SignedHead]>,
+    /// The heads that its files were merged from. Those of guests add only snapshots.
+    pub(in crate::session) file_heads: Arc<[SignedHead]>,
 }
 
 impl State {
     /// The same state for a search. All that is read of it or its snapshots goes through the catalog.
     pub(crate) fn with_catalog(&self) -> Self {
         Self { source: Source::Catalog, ..self.clone() }
+    }
+
+    /// Identifies its files, wherever their data is stored.
+    pub(crate) fn files_id(&self) -> Option<ChunkId> {
+        self.root.as_ref().map(|root| root.id)
     }
 
     /// Whether it lacks acknowledged commits that cannot be read. [`State::freshness`] then says why.
@@ -296,6 +303,7 @@ impl Session {
         let state = State {
             is_recalled: false,
             newest_heads: Arc::default(),
+            file_heads: heads.heads.iter().filter(|head| !head.is_guests()).cloned().collect(),
             files: joined.files.as_ref().map_or(0, |root| root.count),
             bytes: joined.files.as_ref().map_or(0, |root| root.size),
             root: joined.files,

@@ -33,6 +33,11 @@ impl State {
     pub fn is_recalled(&self) -> bool {
         self.is_recalled
     }
+
+    /// The bytes from which [`Session::files_of_heads`] gets its files again.
+    pub(crate) fn encoded_heads(&self) -> Bytes {
+        encode_heads(&self.file_heads).into()
+    }
 }
 
 /// Fetches the names of all present files, and then advances the offline state. Its work follows what has changed.
@@ -86,6 +91,16 @@ impl NameKeeper {
     }
 }
 
+fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
+    let mut sorted: Vec<&Bytes> = heads.iter().map(SignedHead::bytes).collect();
+    sorted.sort();
+    let mut all = Encoder::new();
+    for head in sorted {
+        all.bytes(head);
+    }
+    all.into_bytes()
+}
+
 async fn fetch_part(
     session: &Session,
     reader: &Reader,
@@ -116,8 +131,17 @@ impl Session {
     }
 
     fn kept_heads(&self) -> Option<Vec<SignedHead>> {
-        let bytes = std::fs::read(self.heads_path()).ok()?;
-        let mut input = Decoder::new(&bytes);
+        self.decode_heads(&std::fs::read(self.heads_path()).ok()?)
+    }
+
+    /// The state with the files of [`State::encoded_heads`]; `None` if these are not heads of this vault.
+    pub(crate) async fn files_of_heads(&self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
+        let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
+        Ok(Some(self.recalled(heads, Source::Cluster).await?))
+    }
+
+    fn decode_heads(&self, bytes: &[u8]) -> Option<Vec<SignedHead>> {
+        let mut input = Decoder::new(bytes);
         let mut heads = Vec::new();
         while input.left() > 0 {
             let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
@@ -166,16 +190,13 @@ impl Session {
         if heads.is_empty() || !self.inner.fetcher.has_disk() || self.kept_heads().is_some_and(is_newer) {
             return false;
         }
-        let mut sorted: Vec<&Bytes> = heads.iter().map(SignedHead::bytes).collect();
-        sorted.sort();
-        let mut all = Encoder::new();
-        sorted.into_iter().for_each(|head| _ = all.bytes(head));
+        let all = encode_heads(heads);
         let (path, draft) = (self.heads_path(), self.heads_path().with_extension("new"));
-        if std::fs::read(&path).is_ok_and(|kept| kept == all.as_slice()) {
+        if std::fs::read(&path).is_ok_and(|kept| kept == all) {
             return true;
         }
         // A sync would slow each commit. Heads are signed, so damage shows.
-        let written = durable::open_empty(&draft).and_then(|mut file| file.write_all(all.as_slice()));
+        let written = durable::open_empty(&draft).and_then(|mut file| file.write_all(&all));
         let kept = written.and_then(|()| std::fs::rename(draft, path));
         kept.inspect_err(|error| tracing::debug!(%error, "cannot keep the heads of the offline state")).is_ok()
     }

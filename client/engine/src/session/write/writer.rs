@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::VersionVector;
+use potluck_proto::id::ChunkId;
 use potluck_proto::planner::strength;
 use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
@@ -403,7 +404,7 @@ impl Writer {
     }
 
     /// The existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
-    pub(super) async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+    pub(in crate::session) async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         let old = self.get(key).await?;
         if old.is_some() {
             return Ok(old);
@@ -493,6 +494,12 @@ impl Writer {
         }
         self.changes.clear();
         Ok(())
+    }
+
+    /// The [`State::files_id`] that the commit will have, unless it has to merge another writer's.
+    pub(crate) async fn files_id(&mut self) -> Result<Option<ChunkId>, SessionError> {
+        self.fold().await?;
+        Ok(self.joined.files.as_ref().map(|root| root.id))
     }
 
     /// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.

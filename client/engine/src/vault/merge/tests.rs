@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use potluck_proto::id::HeadId;
+use potluck_proto::id::{ChunkId, Digest, HeadId, StripeId};
 use proptest::prelude::{ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::{History, Merged, Side, copy_name, merge, merge_by, original_of};
+use super::{Conflict, History, Merged, Side, copy_name, merge, merge_by, original_of};
 use crate::vault::NodeStore;
 use crate::vault::commit::{Commit, Parent, RootPointer};
-use crate::vault::entry::{Entry, Kind};
+use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
 use crate::vault::keys::{VaultKeys, VaultSecret};
 use crate::vault::memory::{MemoryStore, now};
+use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::tree::{Change, Root, Scan, apply};
 
 /// A path's number, then its content and time; `None` removes it.
@@ -53,7 +54,7 @@ fn side(files: Root, device: &str, time_ms: u64) -> Side {
     Side { files, device: device.into(), time_ms }
 }
 
-fn id(root: &Root) -> Option<potluck_proto::id::ChunkId> {
+fn id(root: &Root) -> Option<ChunkId> {
     root.as_ref().map(|root| root.id)
 }
 
@@ -255,4 +256,81 @@ fn a_conflict_copy_is_named_after_its_writer_and_not_after_the_last_commit() {
         merged.unwrap().conflicts.remove(0).copy
     };
     assert_eq!(copy(by_laptop), "f1 (conflict desk 1970-01-01)");
+}
+
+/// The members of two groups, and two files that only readers write.
+const MEMBERS: [&str; 7] = [".git/FETCH_HEAD", ".git/a", ".git/b", "x.db", "x.db-journal", "x.db-shm", "x.db-wal"];
+
+/// A merge reads no contents.
+const NOWHERE: PendingPointer =
+    PendingPointer { stripe: StripeRef::Sealed(StripeId([0; 32])), offset: 0, len: 100, hash: Digest([0; 32]) };
+
+/// What a state has at each of [`MEMBERS`]: nothing, or one of two contents.
+type Members = [u8; MEMBERS.len()];
+
+fn members() -> impl Strategy<Value = Members> {
+    prop::array::uniform7(0u8..3)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn each_file_group_comes_from_one_side_and_no_changed_one_is_lost(
+        start in members(), left in members(), right in members(),
+    ) {
+        let mut world = World::new();
+        let mut state = |mut members: Members| {
+            // SQLite leaves no journal without its database.
+            if members[3] == 0 {
+                members[4..].fill(0);
+            }
+            let present = MEMBERS.iter().zip(members).filter(|(_, content)| *content > 0);
+            let file = |content| {
+                let chunk = ChunkRef { id: ChunkId([content; 32]), size: 512, pointer: NOWHERE };
+                Some(Entry { size: 512, content: Content::Chunks(vec![chunk]), ..Entry::inline(Kind::File, "") })
+            };
+            let changes: Vec<Change> = present.map(|(key, content)| (Bytes::from(*key), file(content))).collect();
+            now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
+        };
+        let base = state(start);
+        let ours = side(state(left), "left", 1);
+        let theirs = side(state(right), "right", 2);
+        let (merged, report) = world.merge(&base, &ours, &theirs);
+        prop_assert_eq!(id(&merged.files), id(&world.merge(&base, &theirs, &ours).0.files));
+
+        for (name, suffixes) in [(".git/", &["a", "b"][..]), ("x.db", &["", "-journal", "-wal"])] {
+            let group = |root: &Root, name: &[u8]| {
+                let mut files = world.all(root);
+                Vec::from_iter(suffixes.iter().map(|suffix| files.remove(&[name, suffix.as_bytes()].concat()[..])))
+            };
+            let copies = report.conflicts.iter().filter(|conflict| conflict.path == name).map(|it| &it.copy[..]);
+            let kept = Vec::from_iter(copies.chain([name.as_bytes()]).map(|name| group(&merged.files, name)));
+            let sides = [&ours, &theirs].map(|side| group(&side.files, name.as_bytes()));
+            prop_assert!(kept.iter().all(|state| sides.contains(state)), "{name} is mixed");
+            // A side is also kept if the other has made all of its changes too.
+            let old = group(&base, name.as_bytes());
+            for state in sides.iter().filter(|state| state.iter().any(Option::is_some)) {
+                let has_its_changes = |kept: &Vec<_>| (0..old.len()).all(|at| [&old[at], &kept[at]].contains(&&state[at]));
+                prop_assert!(kept.iter().any(has_its_changes), "{name} is lost");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_edit_of_a_file_that_the_other_side_has_renamed_is_reported() {
+    let mut world = World::new();
+    let mut tree = |key: &'static str, text: &'static str| {
+        let file = (Bytes::from(key), Some(Entry::inline(Kind::File, text)));
+        now(apply(&mut world.store, &world.keys, &None, [file])).unwrap()
+    };
+    let base = tree("drafts/book", "one");
+    let edited = side(tree("drafts/book", "two"), "left", 1);
+    let renamed = side(tree("final/novel", "one"), "right", 2);
+    for (ours, theirs) in [(&edited, &renamed), (&renamed, &edited)] {
+        let (merged, report) = world.merge(&base, ours, theirs);
+        assert!(world.all(&merged.files).keys().eq(["drafts/book", "final/novel"]));
+        assert_eq!(report.conflicts, [Conflict { path: "final/novel".into(), copy: "drafts/book".into() }]);
+    }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::draft::{Draft, Fill, Metadata, Version};
 use super::journal::Data;
+use crate::file_group::FileGroup;
 
 /// Memory that a change, its draft and an extent take, roughly, in bytes.
 const CHANGE_COST: usize = 200;
@@ -31,6 +32,16 @@ impl Change {
         self.draft.as_ref().map_or(0, |draft| draft.staged)
     }
 
+    /// Whether it changes the group that it is in. A pin, new metadata and a reader's trace do not.
+    pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
+        match &self.draft {
+            Some(draft) if group.is_significant(key, draft.size) => {
+                !draft.is_unwritten() || self.based != Some(Version::of(&draft.origin.entry))
+            }
+            _ => self.based.is_some_and(|based| based.is_significant_in(group, key)),
+        }
+    }
+
     fn memory(&self) -> usize {
         CHANGE_COST + self.draft.as_ref().map_or(0, |draft| DRAFT_COST + draft.extents.len() * EXTENT_COST)
     }
@@ -43,12 +54,14 @@ pub(super) enum Record {
     /// Its bytes are the frame's data.
     Write(Fill),
     Zero(Fill),
+    /// The heads of the state that the changes lie on from here. Its key is empty.
+    Base(Bytes),
 }
 
 impl Record {
     pub(super) fn edit(self, draft: &mut Draft, made: u64, data: &Data) {
         match self {
-            Self::Set(_) => {}
+            Self::Set(_) | Self::Base(_) => {}
             Self::Describe(metadata) => draft.metadata = metadata,
             Self::Write(fill) => draft.fill(&fill, made, Some(data.clone())),
             Self::Zero(fill) => draft.fill(&fill, made, None),
@@ -62,6 +75,8 @@ pub(super) struct Changes {
     /// Bytes of files that wait.
     pub(super) bytes: u64,
     pub(super) memory: usize,
+    /// The heads of the state that they lie on, if those are known.
+    pub(super) base: Option<Bytes>,
 }
 
 impl Changes {
@@ -69,6 +84,10 @@ impl Changes {
     pub(super) fn apply(&mut self, key: Bytes, record: Record, made: u64, data: &Data) -> Option<()> {
         let change = match record {
             Record::Set(change) => change,
+            Record::Base(heads) => {
+                self.base = Some(heads);
+                return Some(());
+            }
             edit => {
                 self.by_key.get(&key)?.draft.as_ref()?;
                 let mut change = self.remove(&key)?;

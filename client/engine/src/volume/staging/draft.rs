@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
 
 use super::journal::Data;
+use crate::file_group::FileGroup;
 use crate::session::Span;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -21,6 +22,18 @@ pub(in crate::volume) struct Version(pub(super) u64);
 impl Version {
     /// All folders have the same version, as their entries have no content.
     pub(in crate::volume) const FOLDER: Self = Self(0);
+
+    /// Stands for a removal among the versions that a commit has announced.
+    pub(in crate::volume) const ABSENT: Self = Self(u64::MAX);
+
+    /// The base of a change that must count as a conflict with whatever the vault has.
+    pub(super) const UNKNOWN: Self = Self(u64::MAX - 1);
+
+    /// See [`FileGroup::is_significant`], for which only an empty file differs from others.
+    pub(in crate::volume) fn is_significant_in(self, group: &FileGroup, member: &[u8]) -> bool {
+        static EMPTY: LazyLock<Version> = LazyLock::new(|| Version::of(&Entry::inline(Kind::File, "")));
+        group.is_significant(member, u64::from(self != *EMPTY))
+    }
 
     pub(in crate::volume) fn of(entry: &Entry) -> Self {
         if entry.kind == Kind::Dir {

@@ -13,12 +13,14 @@ use crate::vault::entry::{ENTRY_LIMIT, Entry};
 use crate::vault::path::PATH_LIMIT;
 use crate::vault::pointer::{Anywhere, StripeRef};
 
-const VERSION: u16 = 1;
+/// From version 2 on, the state names the base of its changes.
+const VERSION: u16 = 2;
 
 const SET: u8 = 1;
 const DESCRIBE: u8 = 2;
 const WRITE: u8 = 3;
 const ZERO: u8 = 4;
+const BASE: u8 = 5;
 
 /// The versions that went into commits whose outcome is not recorded yet, each with the position that it shows.
 pub(super) type Sent = BTreeMap<(Bytes, Version), u64>;
@@ -38,6 +40,7 @@ pub(super) fn put_records(records: &[(Bytes, Record)]) -> Vec<u8> {
             Record::Describe(metadata) => put_entry(out.u8(DESCRIBE), &metadata.onto(Entry::dir())),
             Record::Write(fill) => put_fill(out.u8(WRITE), fill),
             Record::Zero(fill) => put_fill(out.u8(ZERO), fill),
+            Record::Base(heads) => _ = out.u8(BASE).bytes(heads),
         }
     }
     out.into_bytes()
@@ -58,6 +61,7 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
                 _ => return Err(invalid("written range")),
             },
             ZERO => Record::Zero(fill(input)?),
+            BASE => Record::Base(heads(input)?),
             _ => return Err(invalid("record")),
         };
         changes.apply(key, record, made, &frame.data).ok_or(invalid("edited file"))?;
@@ -68,14 +72,18 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
 pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
     sealed(|out| {
         out.varint(position);
+        let base = changes.base.as_ref().filter(|_| !changes.by_key.is_empty());
+        put_optional(out, base, |out, heads| _ = out.bytes(heads));
         changes.by_key.iter().for_each(|(key, change)| put_change(out.bytes(key), change));
     })
 }
 
 /// The position at which the replay begins, and the changes before it.
 pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> {
-    let input = &mut opened(bytes)?;
-    let (position, mut changes) = (position(input)?, Changes::default());
+    let (version, input) = &mut opened(bytes)?;
+    let position = position(input)?;
+    let base = if *version >= 2 { optional(input, heads)? } else { None };
+    let mut changes = Changes { base, ..Changes::default() };
     while input.left() > 0 {
         changes.insert(key(input)?, change(input, journal)?);
     }
@@ -83,7 +91,8 @@ pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> 
 }
 
 pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
-    position(&mut opened(bytes)?)
+    let (_, input) = &mut opened(bytes)?;
+    position(input)
 }
 
 pub(super) fn put_sent(sent: &Sent) -> Vec<u8> {
@@ -95,7 +104,8 @@ pub(super) fn put_sent(sent: &Sent) -> Vec<u8> {
 }
 
 pub(super) fn sent(bytes: &[u8]) -> Decoded<Sent> {
-    let (input, mut sent) = (&mut opened(bytes)?, Sent::new());
+    let (_, input) = &mut opened(bytes)?;
+    let mut sent = Sent::new();
     while input.left() > 0 {
         sent.insert((key(input)?, version(input)?), position(input)?);
     }
@@ -110,11 +120,11 @@ pub(super) fn sealed(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     out.into_bytes()
 }
 
-fn opened(bytes: &[u8]) -> Decoded<Decoder<'_>> {
+/// The format's version, and what follows it.
+fn opened(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
     let whole = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_le_bytes() == **sum);
     let mut input = Decoder::new(whole.ok_or(DecodeError::Invalid { field: "checksum", why: "wrong" })?.0);
-    input.version("staging", VERSION)?;
-    Ok(input)
+    Ok((input.version("staging", VERSION)?, input))
 }
 
 fn put_change(out: &mut Encoder, change: &Change) {
@@ -186,6 +196,10 @@ fn optional<T>(input: &mut Decoder<'_>, take: impl FnOnce(&mut Decoder<'_>) -> D
 
 fn key(input: &mut Decoder<'_>) -> Decoded<Bytes> {
     input.bytes("key", PATH_LIMIT).map(Bytes::copy_from_slice)
+}
+
+fn heads(input: &mut Decoder<'_>) -> Decoded<Bytes> {
+    input.bytes("heads", input.left()).map(Bytes::copy_from_slice)
 }
 
 fn version(input: &mut Decoder<'_>) -> Decoded<Version> {

@@ -338,7 +338,25 @@ fn a_frame_and_a_state_are_as_documented() {
     let lengths = [records.len() as u8, 0, 0, 0, 2, 0, 0, 0];
     let sum = crc32fast::hash(&[&1u64.to_le_bytes()[..], &lengths, &records, b"xy"].concat()).to_le_bytes();
     assert_eq!(disk.read("0000000000000001.log").unwrap(), Some([&lengths[..], &sum, &records, b"xy"].concat()));
-    assert_eq!(disk.read(STATE).unwrap(), Some([&[1, 0, 1][..], &crc32fast::hash(&[1, 0, 1]).to_le_bytes()].concat()));
+    assert_eq!(
+        disk.read(STATE).unwrap(),
+        Some([&[2, 0, 1, 0][..], &crc32fast::hash(&[2, 0, 1, 0]).to_le_bytes()].concat())
+    );
+}
+
+#[test]
+fn the_base_of_the_changes_survives_a_kill_and_a_checkpoint() {
+    let disk = Fragile::default();
+    let mut staging = disk.staging().unwrap();
+    for heads in ["first", "second"] {
+        staging.set_base(heads.into());
+        write(&mut staging, &"a".into(), 0, b"x").unwrap();
+    }
+    drop(staging);
+    // The first opening replays the journal, and the second reads the checkpoint that the first has written.
+    for _ in 0..2 {
+        assert_eq!(disk.staging().unwrap().base().unwrap(), "second");
+    }
 }
 
 #[test]

@@ -46,6 +46,10 @@ impl View {
         if access != Access::Reads && (is_past || self.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
+        let database = match &key {
+            Some(key) if access != Access::Reads => self.open_database_of(key)?,
+            _ => None,
+        };
         let is_unused = self.inodes.get(ino).is_some_and(|inode| {
             inode.was_used |= access != Access::Reads;
             !inode.was_used
@@ -53,10 +57,14 @@ impl View {
         let is_stream = is_unused && draft.size > CHUNK_MIN as u64;
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
-        let held =
-            self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled: access == Access::Fills });
+        let is_filled = access == Access::Fills;
+        let held = self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled, database: Vec::new() });
         held.handles += 1;
-        Ok(is_stream || held.is_filled)
+        let is_stream = is_stream || held.is_filled;
+        if let Some(database) = database {
+            self.link_journal(ino, database);
+        }
+        Ok(is_stream)
     }
 
     pub(in crate::volume) fn close(&mut self, ino: u64) {
@@ -91,13 +99,15 @@ impl View {
         ino: u64,
         make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, VolumeError>,
     ) -> Result<(), Stop> {
-        let (mut key, draft) = self.resolve(ino)?;
+        let (mut key, mut draft) = self.resolve(ino)?;
         if self.staging.is_none() || self.is_past(ino, key.as_deref()) {
             return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
         let is_content = !matches!(edit, Edit::Describe(_));
-        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
+        if is_content && self.keep_database_together(ino)? {
+            (key, draft) = self.resolve(ino)?;
+        } else if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
             key = Some(self.rescue(ino, draft.clone())?);
         }
         let now_ms = self.now_ms();

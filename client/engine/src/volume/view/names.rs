@@ -49,7 +49,7 @@ impl View {
     }
 
     /// Stages the puts, and new times for the folders that they change.
-    fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
+    pub(super) fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
         let (mut top, now_ms) = (self.top.clone(), self.now_ms());
         for (key, mut draft) in folders {
             Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
@@ -113,7 +113,10 @@ impl View {
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
             let handles = self.held.get(&ino).map_or(0, |held| held.handles);
-            self.held.insert(ino, Held { draft: Some(draft), handles, is_past: false, is_filled: false });
+            self.held.insert(
+                ino,
+                Held { draft: Some(draft), handles, is_past: false, is_filled: false, database: Vec::new() },
+            );
         }
     }
 

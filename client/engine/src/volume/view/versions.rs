@@ -26,28 +26,24 @@ pub(in crate::volume) struct Versions {
     of: (Option<ChunkId>, Option<Digest>),
 }
 
-fn files_of(state: &State) -> Option<ChunkId> {
-    state.root.as_ref().map(|root| root.id)
-}
-
 impl Versions {
     /// The versions before a `state`.
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
         // Nodes that do not answer would look like a history without versions.
         session.state_onwards().await?;
         let (mut all, unread) = Box::pin(async { session.past().await.readable_versions().await }).await;
-        all.pop_if(|newest| files_of(newest) == files_of(state));
+        all.pop_if(|newest| newest.files_id() == state.files_id());
         Ok(Self {
             roots: all.into_iter().filter(|it| it.files > 0).map(|it| (it.committed_ms, it.root)).collect(),
             lacks_some: unread > 0,
             asked: Instant::now(),
-            of: (files_of(state), state.sweep),
+            of: (state.files_id(), state.sweep),
         })
     }
 
     /// Whether they still hold for this `state`.
     pub(super) fn fit(&self, state: &State) -> bool {
-        let is_same = !self.lacks_some && self.of == (files_of(state), state.sweep);
+        let is_same = !self.lacks_some && self.of == (state.files_id(), state.sweep);
         self.asked.elapsed() < if is_same { LASTS } else { LASTS_AT_LEAST }
     }
 }

@@ -1,0 +1,173 @@
+//! Makes a merge take each file group from one side, and keeps the other side's group as one conflict copy.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::renames::OrphanedEdit;
+use super::{Base, Conflict, History, Side, Verdict, copy_name, is_free};
+use crate::file_group::FileGroup;
+use crate::vault::entry::Entry;
+use crate::vault::keys::VaultKeys;
+use crate::vault::tree::{Difference, GroupState, Root};
+use crate::vault::{NodeStore, VaultError};
+
+/// How the members of one group are merged.
+#[derive(Clone, Copy)]
+enum Resolution {
+    /// They are ordinary files after all.
+    NoGroup,
+    /// The sides differ only in metadata and in what readers write.
+    Equivalent,
+    /// This verdict holds for all of them.
+    Whole(Verdict),
+}
+
+/// The state of a group that has lost its name in a conflict.
+pub(super) struct DisplacedGroup<'a> {
+    state: GroupState,
+    side: &'a Side,
+    /// One of the members that this side has written.
+    written: (Bytes, Entry),
+}
+
+/// Decides each group when the merge first meets one of its members.
+pub(super) struct GroupMerger<'a, S> {
+    store: &'a S,
+    keys: &'a VaultKeys,
+    base: &'a Base,
+    sides: [&'a Side; 2],
+    resolved: BTreeMap<FileGroup, Resolution>,
+    pub(super) displaced: Vec<DisplacedGroup<'a>>,
+    /// The groups that one side has changed and the other has deleted or renamed.
+    pub(super) orphans: Vec<OrphanedEdit>,
+}
+
+impl<'a, S: NodeStore> GroupMerger<'a, S> {
+    pub(super) fn new(store: &'a S, keys: &'a VaultKeys, base: &'a Base, sides: [&'a Side; 2]) -> Self {
+        Self { store, keys, base, sides, resolved: BTreeMap::new(), displaced: Vec::new(), orphans: Vec::new() }
+    }
+
+    /// The verdict for a key, given the one that it would get as a file by itself.
+    pub(super) async fn overrule(&mut self, alone: Verdict, difference: &Difference) -> Result<Verdict, VaultError> {
+        let Difference { key, left, right } = difference;
+        let Some(group) = FileGroup::of(key) else { return Ok(alone) };
+        if !group.is_implied_by(key) && !left.iter().chain(right).any(|root| group.allows_root_size(root.size)) {
+            return Ok(alone);
+        }
+        let resolution = match self.resolved.get(&group) {
+            Some(resolution) => *resolution,
+            None => {
+                let resolution = self.resolve(&group).await?;
+                self.resolved.insert(group, resolution);
+                resolution
+            }
+        };
+        let content = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.content_id(self.keys));
+        Ok(match resolution {
+            Resolution::NoGroup => alone,
+            Resolution::Whole(verdict) if content(left) != content(right) => verdict,
+            _ if alone.is_ours() => Verdict::Ours,
+            _ => Verdict::Theirs,
+        })
+    }
+
+    async fn resolve(&mut self, group: &FileGroup) -> Result<Resolution, VaultError> {
+        let ours = GroupState::load(self.store, self.keys, &self.sides[0].files, group).await?;
+        let theirs = GroupState::load(self.store, self.keys, &self.sides[1].files, group).await?;
+        if !GroupState::form_a_group(&[&ours, &theirs]) {
+            return Ok(Resolution::NoGroup);
+        }
+        let differing = ours.differing_keys(&theirs, self.keys);
+        let our_changes = self.changes_of(&ours, &differing).await?;
+        let their_changes = self.changes_of(&theirs, &differing).await?;
+        let ours_stays = match (our_changes.is_empty(), their_changes.is_empty()) {
+            (true, true) => return Ok(Resolution::Equivalent),
+            (false, true) => true,
+            (true, false) => false,
+            // A change beats a deletion.
+            (false, false) if ours.is_empty() || theirs.is_empty() => {
+                let ours_stays = theirs.is_empty();
+                self.note_orphan(if ours_stays { &ours } else { &theirs }, ours_stays).await?;
+                ours_stays
+            }
+            (false, false) => {
+                let ours_stays = self.rank(&ours, self.sides[0]) > self.rank(&theirs, self.sides[1]);
+                if ours_stays {
+                    self.displace(theirs, self.sides[1], &their_changes);
+                } else {
+                    self.displace(ours, self.sides[0], &our_changes);
+                }
+                ours_stays
+            }
+        };
+        Ok(Resolution::Whole(if ours_stays { Verdict::Ours } else { Verdict::Theirs }))
+    }
+
+    /// Those of the `differing` keys at which a side differs from the base.
+    async fn changes_of(&self, state: &GroupState, differing: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
+        let mut changed = Vec::new();
+        for key in differing.iter().copied() {
+            let old = self.base.get(self.store, self.keys, key).await?;
+            let old = old.filter(|old| state.group.is_significant(key, old.size));
+            let new = state.significant_at(key);
+            if old.map(|old| old.content_id(self.keys)) != new.map(|new| new.content_id(self.keys)) {
+                changed.push(key.clone());
+            }
+        }
+        Ok(changed)
+    }
+
+    /// The greater state keeps the name. The order does not depend on which side is ours.
+    fn rank(&self, state: &GroupState, side: &Side) -> impl Ord + use<S> {
+        let contents =
+            Vec::from_iter(state.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.keys))));
+        (state.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
+    }
+
+    fn displace(&mut self, state: GroupState, side: &'a Side, changes: &[Bytes]) {
+        let written = changes.iter().find_map(|key| state.members.get_key_value(key)).or(state.newest());
+        if let Some((key, entry)) = written {
+            let written = (key.clone(), entry.clone());
+            self.displaced.push(DisplacedGroup { state, side, written });
+        }
+    }
+
+    /// The side that has deleted a group may have renamed it. The first member that it knew leads to the new name.
+    async fn note_orphan(&mut self, edited: &GroupState, is_ours: bool) -> Result<(), VaultError> {
+        for (key, _) in edited.significant() {
+            if let Some(old) = self.base.get(self.store, self.keys, key).await? {
+                self.orphans.push(OrphanedEdit { key: key.clone(), old_contents: old.content_id(self.keys), is_ours });
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DisplacedGroup<'_> {
+    /// The conflict, and the entries of its copy under a name that neither of the `trees` uses.
+    pub(super) async fn conflict_copy<S: NodeStore>(
+        &self,
+        store: &S,
+        keys: &VaultKeys,
+        trees: [&Root; 2],
+        history: Option<&History<'_>>,
+    ) -> Result<(Conflict, BTreeMap<Bytes, Entry>), VaultError> {
+        let (key, entry) = &self.written;
+        let mut side = self.side.clone();
+        if let Some(history) = history {
+            side.device = history.writer_of(store, keys, key, entry).await;
+        }
+        let path = self.state.group.root().clone();
+        let mut number = 0;
+        loop {
+            number += 1;
+            let copy = self.state.fitting_root(copy_name(&path, entry, &side, number));
+            if is_free(store, keys, trees[0], &copy).await? && is_free(store, keys, trees[1], &copy).await? {
+                let members = self.state.copied_to(&copy);
+                return Ok((Conflict { path, copy }, members));
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Notices that one writer has renamed a file which another has edited, so that the user learns of both names.
+//!
+//! A tree does not record renames. The new name is guessed among the files that the renaming side has added: one with
+//! the old contents, or else one with the same file name. The guess moves nothing, so a wrong one costs only a message.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use potluck_proto::id::Digest;
+
+use super::{Base, Conflict, Side};
+use crate::file_group::FileGroup;
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::keys::VaultKeys;
+use crate::vault::tree::{Diff, Difference};
+use crate::vault::{NodeStore, VaultError, path};
+
+/// Looks for the new names of edited files that are gone on the other side. `C` identifies contents.
+pub(crate) struct RenameSearch<C> {
+    /// The old keys, each with the contents before the edit.
+    edited: Vec<(Bytes, C)>,
+    /// The first added file with each of those contents and file names, and with each pair of both.
+    added: BTreeMap<Likeness<C>, Option<Bytes>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Likeness<C> {
+    Both(C, Bytes),
+    Contents(C),
+    FileName(Bytes),
+}
+
+impl<C: Copy + Ord> Likeness<C> {
+    /// The strongest evidence comes first.
+    fn all_of(key: &Bytes, contents: C) -> [Self; 3] {
+        let name = key.slice_ref(path::name(key));
+        [Self::Both(contents, name.clone()), Self::Contents(contents), Self::FileName(name)]
+    }
+}
+
+impl<C: Copy + Ord> RenameSearch<C> {
+    pub(crate) fn new(edited: Vec<(Bytes, C)>) -> Self {
+        let wanted = edited.iter().flat_map(|(key, contents)| Likeness::all_of(key, *contents));
+        Self { added: wanted.map(|likeness| (likeness, None)).collect(), edited }
+    }
+
+    /// Considers a file that the renaming side has added.
+    pub(crate) fn offer(&mut self, key: &Bytes, contents: C) {
+        for likeness in Likeness::all_of(key, contents) {
+            if let Some(first @ None) = self.added.get_mut(&likeness) {
+                *first = Some(key.clone());
+            }
+        }
+    }
+
+    /// One conflict for each edited file or file group that has a new name.
+    pub(crate) fn into_conflicts(self) -> Vec<Conflict> {
+        let root = |key: &Bytes| FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone());
+        let mut renamed = BTreeMap::new();
+        for (old, contents) in &self.edited {
+            let found = Likeness::all_of(old, *contents).into_iter().find_map(|it| self.added.get(&it)?.as_ref());
+            let Some(new) = found else { continue };
+            // Only a repository is named by its root here. A file may merely be called like a journal.
+            let is_repository = root(old).ends_with(b"/") && root(new).ends_with(b"/");
+            if !is_repository {
+                renamed.insert(old.clone(), new.clone());
+            } else if root(old) != root(new) {
+                renamed.entry(root(old)).or_insert_with(|| root(new));
+            }
+        }
+        renamed.into_iter().map(|(copy, path)| Conflict { path, copy }).collect()
+    }
+}
+
+/// A file that one side has edited, and that the other no longer has at its key.
+pub(super) struct OrphanedEdit {
+    pub(super) key: Bytes,
+    pub(super) old_contents: Digest,
+    pub(super) is_ours: bool,
+}
+
+impl OrphanedEdit {
+    pub(super) fn of(keys: &VaultKeys, old: Option<&Entry>, difference: &Difference) -> Option<Self> {
+        let edited = difference.left.as_ref().xor(difference.right.as_ref())?;
+        let key = &difference.key;
+        let old_contents = old?.content_id(keys);
+        let is_significant = FileGroup::of(key).is_some_and(|group| group.is_significant(key, edited.size));
+        let is_edited = is_significant && edited.content_id(keys) != old_contents;
+        is_edited.then(|| Self { key: key.clone(), old_contents, is_ours: difference.left.is_some() })
+    }
+}
+
+/// The conflicts between these edits and the other side's renames.
+pub(super) async fn conflicts<S: NodeStore>(
+    store: &S,
+    keys: &VaultKeys,
+    base: &Base,
+    [ours, theirs]: [&Side; 2],
+    edits: Vec<OrphanedEdit>,
+) -> Result<Vec<Conflict>, VaultError> {
+    let (our_edits, their_edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.is_ours);
+    let mut conflicts = Vec::new();
+    for (edits, editing, renaming) in [(our_edits, ours, theirs), (their_edits, theirs, ours)] {
+        if edits.is_empty() {
+            continue;
+        }
+        let mut search = RenameSearch::new(edits.into_iter().map(|edit| (edit.key, edit.old_contents)).collect());
+        let mut diff = Diff::new(keys, &editing.files, &renaming.files);
+        while let Some(Difference { key, left, right }) = diff.next(store).await? {
+            if let (None, Some(added)) = (left, right)
+                && added.kind != Kind::Dir
+                && base.get(store, keys, &key).await?.is_none()
+            {
+                search.offer(&key, added.content_id(keys));
+            }
+        }
+        conflicts.extend(search.into_conflicts());
+    }
+    Ok(conflicts)
+}

@@ -1,0 +1,122 @@
+//! Commits each [file group](crate::file_group) as a whole: it is the mount's or another writer's, and never a mix.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{Preparing, Step};
+use crate::file_group::FileGroup;
+use crate::session::{SessionError, is_loss};
+use crate::vault::entry::Entry;
+use crate::vault::merge::{Conflict, Side, copy_name, is_free};
+use crate::volume::staging::{Change, Version};
+
+/// Whose version of a group the commit leaves under its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum GroupOutcome {
+    /// No other writer has changed it. What the mount has staged replaces their reader traces.
+    Ours,
+    /// Another writer has changed it, and the mount has only read or deleted it.
+    Theirs,
+    /// Both have changed it, so the other writer's version becomes a conflict copy.
+    Conflict,
+}
+
+impl Preparing<'_> {
+    /// The outcome for the group of this key; `None` for an ordinary file.
+    pub(super) fn outcome_of(&self, key: &Bytes) -> Option<GroupOutcome> {
+        self.groups.get(&FileGroup::of(key)?).copied()
+    }
+
+    pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
+        let implied = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
+        for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied)) {
+            match self.decide_group(&group).await {
+                Ok(Some(outcome)) => _ = self.groups.insert(group, outcome),
+                Ok(None) => {}
+                // The member's step meets the error again, and then holds all members.
+                Err(error) if is_loss(&error) => _ = self.groups.insert(group, GroupOutcome::Conflict),
+                Err(error) => return Err(error),
+            }
+        }
+        let yielded = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Theirs);
+        self.commit.yielded = yielded.map(|(group, _)| group.clone()).collect();
+        Ok(())
+    }
+
+    async fn decide_group(&self, group: &FileGroup) -> Result<Option<GroupOutcome>, SessionError> {
+        if !self.has_plausible_root(group).await? {
+            return Ok(None);
+        }
+        let mut is_changed_elsewhere = false;
+        let mut is_changed_here = false;
+        let mut remains_here = false;
+        for (key, change) in group.members_in(&self.frozen.changes) {
+            let stored = self.before.get(key).await?;
+            is_changed_elsewhere |= self.is_foreign_member(group, key, change, stored.as_ref());
+            is_changed_here |= change.alters(group, key);
+            remains_here |= change.draft.as_ref().is_some_and(|draft| group.is_significant(key, draft.size));
+        }
+        Ok(Some(if !is_changed_elsewhere {
+            GroupOutcome::Ours
+        } else if is_changed_here && remains_here {
+            GroupOutcome::Conflict
+        } else {
+            GroupOutcome::Theirs
+        }))
+    }
+
+    async fn has_plausible_root(&self, group: &FileGroup) -> Result<bool, SessionError> {
+        let FileGroup::Database(database) = group else { return Ok(true) };
+        let staged = self.frozen.changes.get(database).and_then(|change| change.draft.as_ref());
+        if staged.is_some_and(|draft| group.allows_root_size(draft.size)) {
+            return Ok(true);
+        }
+        Ok(self.before.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
+    }
+
+    /// Whether another writer has created, changed or deleted a significant member.
+    fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &Change, stored: Option<&Entry>) -> bool {
+        let stored = stored.map(Version::of);
+        let significant = |version: Option<Version>| version.filter(|version| version.is_significant_in(group, key));
+        significant(stored) != significant(change.based)
+            && !self.frozen.has_sent(key, stored.unwrap_or(Version::ABSENT))
+    }
+
+    /// Keeps the other writer's version of each conflicting group as a copy, before the `steps` replace it.
+    pub(super) async fn copy_conflicting_groups(&mut self, steps: &BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+        let conflicting = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
+        for group in Vec::from_iter(conflicting.map(|(group, _)| group.clone())) {
+            let changes_something =
+                |key: &Bytes| matches!(steps.get(key), Some(Step::Remove | Step::Put { is_new: true, .. }));
+            if group.members_in(&self.frozen.changes).iter().any(|(key, _)| changes_something(key)) {
+                self.copy_group(&group).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
+        let theirs = self.before.group_state(group).await?;
+        let is_theirs = |(key, entry): &(&Bytes, &Entry)| {
+            self.frozen.changes.get(*key).is_some_and(|change| change.based != Some(Version::of(entry)))
+        };
+        let Some((key, written)) = theirs.significant().find(is_theirs).or(theirs.newest()) else { return Ok(()) };
+        let device = self.writer.writer_of(key, written).await;
+        let side = Side { files: None, device, time_ms: self.session.now_ms() };
+        let mut number = 0;
+        loop {
+            number += 1;
+            let copy = theirs.fitting_root(copy_name(group.root(), written, &side, number));
+            let members = theirs.copied_to(&copy);
+            let is_staged = members.keys().any(|key| self.frozen.changes.contains_key(key));
+            if !is_staged && is_free(&self.before, self.before.keys(), &self.before.root, &copy).await? {
+                for (key, entry) in members {
+                    self.put(&key, entry).await?;
+                }
+                self.commit.conflicts.push(Conflict { path: group.root().clone(), copy });
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Handles files that the mount has renamed while another writer has edited them under their old names.
+//!
+//! If the mount has only renamed the file, the edit follows it. Otherwise the edit stays under the old name, and the
+//! user is told both names.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::groups::GroupOutcome;
+use super::{Preparing, Step};
+use crate::session::SessionError;
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::merge::RenameSearch;
+use crate::volume::staging::{Change, Version};
+
+impl Preparing<'_> {
+    pub(super) async fn follow_renames(&mut self, steps: &mut BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
+        let mut edited = self.edited_elsewhere(steps).await?;
+        if edited.is_empty() {
+            return Ok(());
+        }
+        let mut arrivals = Vec::new();
+        for (key, change) in &self.frozen.changes {
+            let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != Kind::Dir) else { continue };
+            let source = &draft.origin.key;
+            let began_as = Version::of(&draft.origin.entry);
+            let is_plain_rename = draft.is_unwritten()
+                && matches!(steps.get(key), Some(Step::Put { foreign: None, .. }))
+                && self.outcome_of(key).is_none()
+                && self.outcome_of(source).is_none()
+                && edited.get(source).is_some_and(|(based, _)| *based == began_as);
+            if is_plain_rename && let Some((_, theirs)) = edited.remove(source) {
+                steps.insert(source.clone(), Step::Remove);
+                steps.insert(key.clone(), Step::Follow(theirs));
+            } else if change.based != Some(began_as) {
+                arrivals.push((key, began_as));
+            }
+        }
+        let mut search = RenameSearch::new(edited.into_iter().map(|(key, (based, _))| (key, based)).collect());
+        for (key, version) in arrivals {
+            search.offer(key, version);
+        }
+        self.commit.conflicts.extend(search.into_conflicts());
+        Ok(())
+    }
+
+    /// The files whose removal gives way to another writer, each with the version that was removed and the stored one.
+    async fn edited_elsewhere(
+        &self,
+        steps: &BTreeMap<Bytes, Step>,
+    ) -> Result<BTreeMap<Bytes, (Version, Entry)>, SessionError> {
+        let mut edited = BTreeMap::new();
+        for (key, _) in steps.iter().filter(|(key, step)| matches!(step, Step::Yield) && !key.ends_with(b"/")) {
+            if let Change { draft: None, based: Some(based), .. } = &self.frozen.changes[key]
+                && let Some(theirs) = self.before.get(key).await?
+                && (Version::of(&theirs) != *based || self.outcome_of(key) == Some(GroupOutcome::Theirs))
+            {
+                edited.insert(key.clone(), (*based, theirs));
+            }
+        }
+        Ok(edited)
+    }
+}

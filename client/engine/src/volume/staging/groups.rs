@@ -1,0 +1,48 @@
+//! The staging's operations on [file groups](crate::file_group).
+
+use std::collections::BTreeSet;
+use std::io;
+
+use bytes::Bytes;
+
+use super::changes::Record;
+use super::{Change, Put, Staging, Version};
+use crate::file_group::FileGroup;
+
+impl Staging {
+    /// The groups with a change at or after this position of the journal. Most are single files.
+    pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
+        let changed = self.changes().iter().filter(|(_, change)| change.made >= position);
+        changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
+    }
+
+    pub(in crate::volume) fn has_changed_since(&self, group: &FileGroup, position: u64) -> bool {
+        group.members_in(self.changes()).iter().any(|(_, change)| change.made >= position)
+    }
+
+    /// Whether a commit of this staging, whose outcome is not recorded yet, has put this version there.
+    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
+        self.sent.contains_key(&(key.clone(), version))
+    }
+
+    /// Stages members of a group as the mount shows them.
+    pub(in crate::volume) fn pin(&mut self, pins: Vec<Put>, now_ms: u64) -> io::Result<()> {
+        if pins.is_empty() {
+            return Ok(());
+        }
+        // That earlier moment lacks the pins.
+        self.small_save = None;
+        self.put(pins, now_ms)
+    }
+
+    /// Makes the commit keep the vault's version of a group as a conflict copy, if the mount has changed the group.
+    pub(in crate::volume) fn force_conflict(&mut self, group: &FileGroup) -> io::Result<()> {
+        let members = group.members_in(self.changes());
+        let Some((key, change)) = members.into_iter().find(|(key, change)| change.alters(group, key)) else {
+            return Ok(());
+        };
+        let record = (key.clone(), Record::Set(Change { based: Some(Version::UNKNOWN), ..change.clone() }));
+        self.small_save = None;
+        self.append(vec![record], &[])
+    }
+}

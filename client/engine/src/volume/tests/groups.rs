@@ -1,0 +1,255 @@
+//! Two computers that work on one database, one repository or one renamed folder.
+
+use std::io::Cursor;
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::session::{Meta, Progress};
+
+/// Files by path. `None` removes one.
+type Edits<'a> = &'a [(&'a str, Option<&'a str>)];
+
+const DATABASE: Edits<'_> = &[("a.db", Some("base"))];
+const REPOSITORY: Edits<'_> =
+    &[("r/.git/index", Some("base")), ("r/.git/objects/1", Some("base")), ("r/.git/refs/main", Some("base"))];
+
+/// A database file is padded to a whole page.
+fn contents(path: &str, text: &str) -> Vec<u8> {
+    let width = if path.ends_with(".db") { 512 } else { 0 };
+    format!("{text:width$}").into_bytes()
+}
+
+/// A laptop with a mount, and a desktop that commits directly.
+struct Pair {
+    setup: Setup,
+    laptop: Session,
+    mount: Arc<Volume>,
+    _home: TempDir,
+}
+
+impl Pair {
+    async fn with(files: Edits<'_>) -> Self {
+        let setup = Setup::new().await;
+        commit(&setup.device, files).await;
+        let (laptop, _home) = Setup::device(&setup.world, 9).await;
+        let mount = volume_of(&laptop).await;
+        Self { setup, laptop, mount, _home }
+    }
+
+    async fn remounted(self) -> Self {
+        let Self { setup, laptop, mount, _home } = self;
+        drop(mount);
+        let mount = volume_of(&laptop).await;
+        Self { setup, laptop, mount, _home }
+    }
+
+    /// The inode of the folder that a path is in, and its name there.
+    async fn place<'p>(&self, path: &'p str) -> (u64, &'p str) {
+        let mut names = Vec::from_iter(path.split('/'));
+        let name = names.pop().unwrap();
+        let mut folder = TOP;
+        for name in names {
+            folder = self.mount.find(folder, name).await.unwrap();
+        }
+        (folder, name)
+    }
+
+    async fn open(&self, path: &str) -> u64 {
+        let (parent, name) = self.place(path).await;
+        let new = New { parent, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
+        let ino = match self.mount.find(parent, name).await {
+            Ok(ino) => ino,
+            Err(_) => self.mount.with(|view| view.create(&new)).await.unwrap().ino,
+        };
+        self.mount.with(|view| view.open(ino, Access::Writes)).await.unwrap();
+        ino
+    }
+
+    async fn edit(&self, edits: Edits<'_>) {
+        for (path, text) in edits {
+            let Some(text) = text else {
+                let (folder, name) = self.place(path).await;
+                self.mount.with(|view| view.remove(folder, name.as_bytes(), false)).await.unwrap();
+                continue;
+            };
+            let ino = self.open(path).await;
+            let empty = SetStat { size: Some(0), ..SetStat::default() };
+            self.mount.with(|view| view.set_stat(ino, empty, Caller::default())).await.unwrap();
+            self.mount.with(|view| view.write(ino, 0, &contents(path, text))).await.unwrap();
+            self.mount.close(ino, 0);
+        }
+    }
+
+    async fn rename(&self, from: &str, to: &str) {
+        self.mount.with(|view| view.rename((TOP, from.as_bytes()), (TOP, to.as_bytes()), false)).await.unwrap();
+    }
+
+    /// The vault's files after an upload, as `path=text`. The mark of a conflict copy is written as `!`.
+    async fn uploaded(&self) -> String {
+        self.mount.flush().await.unwrap();
+        assert_eq!(self.mount.waiting().changes, 0);
+        let files = stored(&self.setup.device).await.into_iter().filter(|(path, _)| !path.ends_with('/'));
+        let lines = files.map(|(path, bytes)| format!("{}={}", short(&path), String::from_utf8_lossy(&bytes).trim()));
+        Vec::from_iter(lines).join(" ")
+    }
+
+    /// The conflicts that `status` would name.
+    async fn conflicts(&self) -> Vec<String> {
+        let files = self.laptop.reader(&self.laptop.state().await.unwrap());
+        let open = conflicts::open_conflicts(self.laptop.folder(), &files).await;
+        open.iter().map(|conflict| format!("{} {}", conflict.path, short(&conflict.copy))).collect()
+    }
+}
+
+fn short(path: &str) -> String {
+    match (path.find(" (conflict "), path.rfind(')')) {
+        (Some(start), Some(end)) => format!("{}!{}", &path[..start], &path[end + 1..]),
+        _ => path.into(),
+    }
+}
+
+async fn commit(session: &Session, edits: Edits<'_>) {
+    let mut writer = session.writer().await.unwrap();
+    for (path, text) in edits {
+        let key = Bytes::from(path.to_string());
+        match text {
+            Some(text) => {
+                let source = Cursor::new(contents(path, text));
+                writer.put_file(key, Meta::default(), source, &Progress::default()).await.unwrap();
+            }
+            None => writer.remove_entry(key).await.unwrap(),
+        }
+    }
+    writer.commit().await.unwrap();
+}
+
+/// The result must not depend on when the mount learns of the other computer's commit.
+async fn assert_merge(base: Edits<'_>, ours: Edits<'_>, theirs: Edits<'_>, files: &str, conflicts: &[&str]) {
+    for learns_by in ["upload", "refresh", "remount"] {
+        let mut pair = Pair::with(base).await;
+        pair.edit(ours).await;
+        commit(&pair.setup.device, theirs).await;
+        match learns_by {
+            "refresh" => pair.mount.refresh().await.unwrap(),
+            "remount" => pair = pair.remounted().await,
+            _ => {}
+        }
+        assert_eq!(pair.uploaded().await, files, "after a {learns_by}");
+        assert_eq!(pair.conflicts().await, conflicts, "after a {learns_by}");
+    }
+}
+
+#[tokio::test]
+async fn a_database_that_both_computers_have_changed_conflicts_as_a_whole() {
+    let journal: Edits<'_> = &[("a.db-wal", Some("log"))];
+    let checkpoint: Edits<'_> = &[("a.db", Some("new"))];
+    assert_merge(DATABASE, journal, checkpoint, "a!.db=new a.db=base a.db-wal=log", &["a.db a!.db"]).await;
+    assert_merge(DATABASE, checkpoint, journal, "a!.db=base a!.db-wal=log a.db=new", &["a.db a!.db"]).await;
+}
+
+#[tokio::test]
+async fn a_repository_that_both_computers_have_changed_conflicts_as_a_whole() {
+    let ours = &[("r/.git/objects/2", Some("ours")), ("r/.git/refs/side", Some("ours"))];
+    let theirs = &[("r/.git/objects/1", None), ("r/.git/objects/pack", Some("theirs"))];
+    let files = "r/.git!/index=base r/.git!/objects/pack=theirs r/.git!/refs/main=base r/.git/index=base \
+                 r/.git/objects/1=base r/.git/objects/2=ours r/.git/refs/main=base r/.git/refs/side=ours";
+    assert_merge(REPOSITORY, ours, theirs, files, &["r/.git/ r/.git!/"]).await;
+}
+
+#[tokio::test]
+async fn what_readers_write_is_no_change() {
+    let reader: Edits<'_> = &[("a.db-shm", Some("read")), ("a.db-wal", Some(""))];
+    let writer: Edits<'_> = &[("a.db-shm", Some("written")), ("a.db-wal", Some("log"))];
+    for (ours, theirs) in [(reader, writer), (writer, reader)] {
+        assert_merge(DATABASE, ours, theirs, "a.db=base a.db-shm=written a.db-wal=log", &[]).await;
+    }
+    let reader = &[("r/.git/FETCH_HEAD", Some("read")), ("r/.git/index", Some("read"))];
+    let writer = &[("r/.git/index", Some("new")), ("r/.git/refs/main", Some("new"))];
+    let files = "r/.git/index=new r/.git/objects/1=base r/.git/refs/main=new";
+    assert_merge(REPOSITORY, reader, writer, files, &[]).await;
+}
+
+#[tokio::test]
+async fn a_change_of_a_group_beats_its_removal() {
+    let removal: Edits<'_> = &[("a.db", None)];
+    let journal: Edits<'_> = &[("a.db-wal", Some("log"))];
+    for (ours, theirs) in [(removal, journal), (journal, removal)] {
+        assert_merge(DATABASE, ours, theirs, "a.db=base a.db-wal=log", &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn files_that_are_only_named_like_a_group_are_merged_one_by_one() {
+    let base = &[("trip", Some("base"))];
+    let ours = &[("trip-journal", Some("ours")), ("trip-shm", Some("ours"))];
+    let theirs = &[("trip", Some("theirs")), ("trip-shm", Some("theirs"))];
+    let files = "trip=theirs trip-journal=ours trip-shm=ours trip-shm!=theirs";
+    assert_merge(base, ours, theirs, files, &["trip-shm trip-shm!"]).await;
+}
+
+#[tokio::test]
+async fn a_mount_keeps_showing_its_own_database_until_the_upload() {
+    let pair = Pair::with(DATABASE).await;
+    pair.edit(&[("a.db-wal", Some("log"))]).await;
+    commit(&pair.setup.device, &[("a.db", Some("new")), ("a.db-journal", Some("hot"))]).await;
+    pair.mount.refresh().await.unwrap();
+    assert_eq!(pair.mount.read(pair.open("a.db").await, None, 0..4).await.unwrap(), "base");
+    assert_eq!(pair.mount.find(TOP, "a.db-journal").await, Err(VolumeError::NotFound));
+}
+
+#[tokio::test]
+async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_it() {
+    let checkpoint: Edits<'_> = &[("a.db", Some("new")), ("a.db-wal", None)];
+    let reader: Edits<'_> = &[("a.db-wal", None)];
+    for (theirs, files) in [(checkpoint, "a!.db=base a!.db-wal=log a.db=new"), (reader, "a.db=base a.db-wal=log")] {
+        for looks_names_up in [false, true] {
+            let pair = Pair::with(DATABASE).await;
+            pair.open("a.db").await;
+            let journal = pair.open("a.db-wal").await;
+            pair.mount.flush().await.unwrap();
+            commit(&pair.setup.device, theirs).await;
+            pair.mount.refresh().await.unwrap();
+            if looks_names_up {
+                pair.mount.find(TOP, "a.db").await.unwrap();
+            }
+            pair.mount.with(|view| view.write(journal, 0, b"log")).await.unwrap();
+            assert_eq!(pair.uploaded().await, files);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_edit_follows_a_rename_or_is_a_reported_conflict() {
+    let base = &[("Drafts/book", Some("one")), ("Drafts/notes", Some("one"))];
+    let pair = Pair::with(base).await;
+    pair.rename("Drafts", "Book").await;
+    pair.edit(&[("Book/notes", Some("ours"))]).await;
+    commit(&pair.setup.device, &[("Drafts/book", Some("two")), ("Drafts/notes", Some("theirs"))]).await;
+    assert_eq!(pair.uploaded().await, "Book/book=two Book/notes=ours Drafts/notes=theirs");
+    assert_eq!(pair.conflicts().await, ["Book/notes Drafts/notes"]);
+    assert_eq!(pair.mount.read(pair.open("Book/book").await, None, 0..9).await.unwrap(), "two");
+
+    let renamed = &[("Drafts/book", None), ("Book/book", Some("one"))];
+    let files = "Book/book=one Drafts/book=two Drafts/notes=one";
+    assert_merge(base, &[("Drafts/book", Some("two"))], renamed, files, &["Book/book Drafts/book"]).await;
+}
+
+#[tokio::test]
+async fn a_repository_that_is_renamed_here_and_changed_elsewhere_stays_whole_under_both_names() {
+    let pair = Pair::with(REPOSITORY).await;
+    pair.rename("r", "s").await;
+    commit(&pair.setup.device, &[("r/.git/objects/2", Some("new"))]).await;
+    let files = "r/.git/index=base r/.git/objects/1=base r/.git/objects/2=new r/.git/refs/main=base \
+                 s/.git/index=base s/.git/objects/1=base s/.git/refs/main=base";
+    assert_eq!(pair.uploaded().await, files);
+    assert_eq!(pair.conflicts().await, ["s/.git/ r/.git/"]);
+}
+
+#[tokio::test]
+async fn a_group_is_held_back_as_a_whole() {
+    let pair = Pair::with(&[("a.db", Some("base")), ("a.db-wal", Some("log")), ("other", Some("base"))]).await;
+    pair.edit(&[("a.db", Some("new")), ("a.db-wal", None), ("other", None)]).await;
+    pair.mount.flush_as(staging::Scope::NoData).await.unwrap();
+    assert!(stored(&pair.setup.device).await.keys().eq(["a.db", "a.db-wal"]));
+}
