@@ -24,6 +24,7 @@ mod sleep;
 mod theft;
 mod time_left;
 mod transport;
+mod undo;
 mod vault;
 mod waiting;
 

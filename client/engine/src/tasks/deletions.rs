@@ -35,6 +35,9 @@ pub struct LargeDeletion {
     /// Many files were rewritten, or no snapshot is left. An owner seldom does that.
     #[serde(skip)]
     pub(super) is_ruin: bool,
+    /// Many files were rewritten, as by ransomware.
+    #[serde(skip)]
+    is_rewrite: bool,
 }
 
 /// A state, with its complete snapshots.
@@ -77,7 +80,10 @@ impl LargeDeletion {
                 let step = Self::between(session, before, after).await?;
                 if step.is_large && Self::between(session, before, now).await?.is_large {
                     let loss = Self::between(session, &last_whole(session, past, before.clone()).await?, now).await?;
-                    found.entry(loss.since_ms).or_insert(Self { is_ruin: false, ..loss }).is_ruin |= step.is_ruin;
+                    let new = Self { is_ruin: false, is_rewrite: false, ..loss };
+                    let known = found.entry(loss.since_ms).or_insert(new);
+                    known.is_ruin |= step.is_ruin;
+                    known.is_rewrite |= step.is_rewrite;
                 }
             }
         }
@@ -96,6 +102,16 @@ impl LargeDeletion {
         Ok(found)
     }
 
+    /// Whether a mass rewrite has been detected, and has changed the files that the vault had at this time.
+    pub async fn has_mass_rewrite_since(session: &Session, past: &Past, since_ms: u64) -> Result<bool, SessionError> {
+        let Some(first_ms) = past.begins_ms() else { return Ok(false) };
+        let then = Sample { state: past.at(since_ms.max(first_ms)).await?, complete: BTreeSet::new() };
+        let now = Sample { state: session.state().await?, complete: BTreeSet::new() };
+        // Ordinary edits also add up over a long time, so the history must show a rewrite too.
+        Ok(Self::between(session, &then, &now).await?.is_rewrite
+            && Self::find(session, past, &now.state).await?.iter().any(|found| found.is_rewrite))
+    }
+
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
         let ((before, old), (after, new)) = ((&before.state, &before.complete), (&after.state, &after.complete));
         let erasures = Erasures::of(session.folder());
@@ -109,7 +125,7 @@ impl LargeDeletion {
             }
         }
         let files = if after.files == 0 { (lost.loss.files + lost.ignored).min(MANY as u64) } else { lost.loss.files };
-        let rewritten = Loss { files: lost.rewritten, ..Loss::default() };
+        let is_rewrite = Loss { files: lost.rewritten, ..Loss::default() }.is_large(had);
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
         let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || lost.loss.is_large(had);
         Ok(Self {
@@ -117,7 +133,8 @@ impl LargeDeletion {
             snapshots,
             files,
             is_large,
-            is_ruin: rewritten.is_large(had) || (snapshots > 0 && new.is_empty()),
+            is_ruin: is_rewrite || (snapshots > 0 && new.is_empty()),
+            is_rewrite,
         })
     }
 

@@ -1,9 +1,10 @@
-//! Brings forgotten snapshots back, while the nodes still have their data.
+//! Brings forgotten snapshots and deleted files back, while the nodes still have their data.
 
+use super::deletions::LargeDeletion;
 use super::observer::NEWEST_STATE;
 use super::selection::pick_forgotten;
 use super::{Notice, Observer, TaskError, waiting};
-use crate::session::{ListedSnapshot, Session};
+use crate::session::{ListedSnapshot, Session, SessionError, Undo, Undone};
 
 /// Lists snapshots of [`Session::forgotten`] again, in one commit. If one of them is no longer whole, none returns.
 pub async fn undelete(
@@ -21,4 +22,22 @@ pub async fn undelete(
     }
     observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     Ok(back)
+}
+
+/// When [`undelete_since`] gives changed files their old contents back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Revert {
+    /// Only if the vault's history shows a mass rewrite since that time.
+    AfterMassRewrite,
+    /// In any case.
+    Always,
+}
+
+/// Brings back the snapshots and files that were deleted after a time, in milliseconds since 1970.
+pub async fn undelete_since(session: &Session, since_ms: u64, revert: Revert) -> Result<Undone, SessionError> {
+    let past = session.past().await;
+    // If the history cannot be compared, the changed files stay, and the result counts them.
+    let reverts = revert == Revert::Always
+        || LargeDeletion::has_mass_rewrite_since(session, &past, since_ms).await.unwrap_or(false);
+    session.undo(&past, &Undo { reverts, ..Undo::since(since_ms) }).await
 }

@@ -11,7 +11,8 @@ use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::human::{self, short};
-use crate::session::{Session, Undo, Undone};
+use crate::session::{Session, Undone};
+use crate::tasks::undelete::{Revert, undelete_since};
 use crate::tasks::{self, waiting};
 use crate::{ExitCode, dates};
 
@@ -25,10 +26,13 @@ pub(crate) struct Undelete {
     /// Snapshots by the first digits of their ids, or 'latest'; omit them to list the forgotten snapshots
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// Bring back all snapshots and present files as they were at this time, e.g. '2026-12-19 10:30'. What is new
-    /// stays, and a changed file's newer version gets '(newer)' in its name
+    /// Bring back all snapshots and files that were deleted after this time, e.g. '2026-12-19 10:30'. New and changed
+    /// files stay as they are, unless a mass rewrite is detected
     #[arg(long, value_name = "TIME", value_parser = dates::parse, conflicts_with = "ids")]
     since: Option<u64>,
+    /// With --since, also give changed files their old contents. Each newer version stays, with '(newer)' in its name
+    #[arg(long, requires = "since")]
+    revert: bool,
     #[command(flatten)]
     pub(crate) options: Options,
 }
@@ -36,7 +40,8 @@ pub(crate) struct Undelete {
 pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
     let (session, screen) = (context.open().await?, context.screen);
     if let Some(ms) = undelete.since {
-        return since(screen, session, ms).await;
+        let revert = if undelete.revert { Revert::Always } else { Revert::AfterMassRewrite };
+        return since(screen, session, ms, revert).await;
     }
     let state = context.state(&session, false).await?;
     let look = session.forgotten(&state);
@@ -63,8 +68,8 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
     Ok(ExitCode::Success)
 }
 
-async fn since(screen: &Screen, session: Session, since_ms: u64) -> anyhow::Result<ExitCode> {
-    let undo = async { session.undo(&session.past().await, &Undo::since(since_ms)).await };
+async fn since(screen: &Screen, session: Session, since_ms: u64, revert: Revert) -> anyhow::Result<ExitCode> {
+    let undo = Box::pin(undelete_since(&session, since_ms, revert));
     let undone = waiting(screen, "the vault's history", undo).await?;
     if screen.json {
         screen.object(&json!(undone))?;
@@ -93,6 +98,20 @@ pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<Ex
             "Set back to {}: {}. The newer version of each is beside it, with '(newer)' in its name.",
             human::date(undone.state_ms),
             human::count(undone.reverted, "changed file")
+        ))?;
+    }
+    if undone.older_copies > 0 {
+        screen.remark(format!(
+            "Databases and Git repositories that have lost files: {}. The old state of each is beside it, with \
+             '(older)' in its name.",
+            undone.older_copies
+        ))?;
+    }
+    if undone.changed > 0 {
+        screen.remark(format!(
+            "Left as they are: {}. To set them back too, run 'potluck undelete --since {} --revert'.",
+            human::count(undone.changed, "changed file"),
+            dates::exact(undone.state_ms)
         ))?;
     }
     if undone.unreadable > 0 {

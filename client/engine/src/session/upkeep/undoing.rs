@@ -1,9 +1,12 @@
 //! Brings back what a vault had at an earlier time, beside what is new.
 //!
-//! A file that has changed gets its old contents back, and the newer version stays next to it under another name.
+//! A file that has changed stays as it is, unless the undo reverts: it then gets its old contents back, and the newer
+//! version stays next to it under another name. A file group is treated as one file.
+//!
 //! Usually the old is added to the newest state. After a theft the new is added to the old state instead, since ids do
 //! not cover where data lies: a thief's tree may look unchanged and lead nowhere.
 
+mod groups;
 mod remains;
 
 use std::collections::BTreeSet;
@@ -11,6 +14,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::Serialize;
 
+use self::groups::IfChanged;
 use self::remains::Remains;
 use crate::session::gifts::record::GiftRecord;
 use crate::session::history::merging::Joined;
@@ -30,16 +34,18 @@ const NAMES: u32 = 1000;
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Undo {
-    /// The files return to how they were then.
+    /// The files that existed then come back.
     pub since_ms: u64,
     /// All snapshots and files that were deleted after this time return too. Default: `since_ms`.
     pub deleted_since_ms: Option<u64>,
-    /// Build on nothing that was written after `since_ms`.
+    /// Files that have changed since then get their old contents back.
+    pub reverts: bool,
+    /// Build on nothing that was written after `since_ms`. This implies `reverts`.
     pub distrusts: bool,
 }
 
 impl Undo {
-    /// Undoes what was deleted or changed after this time.
+    /// Brings back what was deleted after this time.
     #[must_use]
     pub fn since(since_ms: u64) -> Self {
         Self { since_ms, ..Self::default() }
@@ -58,6 +64,10 @@ pub struct Undone {
     pub files: u64,
     /// Files that have their old contents again. The newer version of each stands beside it.
     pub reverted: u64,
+    /// Files that have changed, and were left as they are.
+    pub changed: u64,
+    /// Databases and repositories that have lost files, and whose old state now stands beside them.
+    pub older_copies: u64,
     /// Snapshots, files and parts of lists that were left out, because they cannot be read now.
     pub unreadable: u64,
 }
@@ -74,6 +84,7 @@ struct Undoing<'a> {
     remains: Remains<'a>,
     /// The writer began with the old state.
     is_rebased: bool,
+    reverts: bool,
     done: Undone,
 }
 
@@ -93,7 +104,14 @@ pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo
         (writer, now)
     };
     done.state_ms = then.committed_ms;
-    let mut undoing = Undoing { session, writer, remains: Remains::new(session), is_rebased, done };
+    let mut undoing = Undoing {
+        session,
+        writer,
+        remains: Remains::new(session),
+        is_rebased,
+        reverts: undo.reverts || undo.distrusts,
+        done,
+    };
 
     // The state that held at a time was committed before it.
     let deleted_since_ms = undo.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
@@ -212,7 +230,13 @@ impl Undoing<'_> {
         // This asks for many stripes at once.
         self.remains.has_tree(&older, &then.root).await;
         let mut differences = older.differences(&newer);
-        while let Some(Difference { key, left, right }) = self.next(&mut differences).await? {
+        let mut groups = BTreeSet::new();
+        while let Some(difference) = self.next(&mut differences).await? {
+            if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+                groups.insert(group);
+                continue;
+            }
+            let Difference { key, left, right } = difference;
             let is_file = u64::from(!key.ends_with(b"/"));
             match (left, right) {
                 (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
@@ -220,6 +244,10 @@ impl Undoing<'_> {
                     self.done.files += is_file
                 }
                 (Some(old), Some(new)) if is_file == 1 && !self.session.same_content(&old, &new) => {
+                    if !self.reverts {
+                        self.done.changed += 1;
+                        continue;
+                    }
                     if !self.is_rebased && !self.is_whole(&older, &old).await {
                         continue;
                     }
@@ -234,6 +262,14 @@ impl Undoing<'_> {
                 _ => {}
             }
         }
+        let if_changed = if self.reverts { IfChanged::Revert } else { IfChanged::KeepBoth };
+        for group in &groups {
+            if self.is_rebased {
+                self.add_newer_group(group, &newer).await?;
+            } else {
+                self.restore_group(group, &older, if_changed).await?;
+            }
+        }
         Ok(())
     }
 
@@ -242,15 +278,22 @@ impl Undoing<'_> {
         let mut newer = self.session.reader(now);
         for older in states.iter().rev().filter(|state| state.root.is_some()).map(|it| self.session.reader(it)) {
             let mut differences = older.differences(&newer);
-            while let Some(Difference { key, left, right }) = self.next(&mut differences).await? {
-                if let (Some(old), None) = (left, right)
-                    && self.writer.get(&key).await?.is_none()
-                    && self.add(&older, &key, old).await?
-                {
+            let mut groups = BTreeSet::new();
+            while let Some(difference) = self.next(&mut differences).await? {
+                let Difference { key, left: Some(old), right: None } = &difference else { continue };
+                if self.writer.get(key).await?.is_some() {
+                    continue;
+                }
+                if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+                    groups.insert(group);
+                } else if self.add(&older, key, old.clone()).await? {
                     self.done.files += u64::from(!key.ends_with(b"/"));
                 }
             }
             drop(differences);
+            for group in &groups {
+                self.restore_group(group, &older, IfChanged::Ignore).await?;
+            }
             newer = older;
         }
         Ok(())

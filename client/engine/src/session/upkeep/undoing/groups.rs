@@ -1,0 +1,197 @@
+//! Brings a [file group](crate::file_group) back as it was at one moment, or not at all.
+//!
+//! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So a group that still exists
+//! never gets single members back, unless that makes a repository exactly what it was.
+
+use bytes::Bytes;
+
+use super::{NAMES, Undoing};
+use crate::file_group::FileGroup;
+use crate::session::{Reader, SessionError};
+use crate::vault::merge::marked_name;
+use crate::vault::tree::{Difference, GroupState};
+
+/// What becomes of an earlier state of a group, if the group has changed since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfChanged {
+    /// It gets the name back, and the newer state is kept beside it.
+    Revert,
+    /// It comes back beside the newer state, if that may have lost something.
+    KeepBoth,
+    /// It stays in the history.
+    Ignore,
+}
+
+impl Undoing<'_> {
+    /// The group of a differing key; `None` for an ordinary file or folder.
+    pub(super) async fn group_of(&mut self, difference: &Difference, sides: [&Reader; 2]) -> Option<FileGroup> {
+        let Difference { key, left, right } = difference;
+        let group = FileGroup::of(key)?;
+        if matches!(group, FileGroup::Repository(_)) {
+            return Some(group);
+        }
+        if !group.is_implied_by(key) && !left.iter().chain(right).any(|root| group.allows_root_size(root.size)) {
+            return None;
+        }
+        let older = sides[0].group_state(&group).await;
+        let newer = sides[1].group_state(&group).await;
+        match (older, newer, self.writer.group_state(&group).await) {
+            (Ok(older), Ok(newer), Ok(current)) => {
+                GroupState::form_a_group(&[&older, &newer, &current]).then_some(group)
+            }
+            // The caller meets the error again, and counts the group as unreadable.
+            _ => Some(group),
+        }
+    }
+
+    /// Brings back the state that `older` has of a group.
+    pub(super) async fn restore_group(
+        &mut self,
+        group: &FileGroup,
+        older: &Reader,
+        if_changed: IfChanged,
+    ) -> Result<(), SessionError> {
+        let (Ok(old), Ok(current)) = (older.group_state(group).await, self.writer.group_state(group).await) else {
+            self.done.unreadable += 1;
+            return Ok(());
+        };
+        let differing = old.differing_keys(&current, older.keys());
+        if differing.is_empty() || !has_root(&old) {
+            return Ok(());
+        }
+        let missing = differing.iter().filter(|key| current.significant_at(key).is_none()).count();
+        let has_only_lost_members = missing == differing.len();
+        let is_repository = matches!(group, FileGroup::Repository(_));
+        if !has_root(&current) || (is_repository && has_only_lost_members) {
+            if self.is_group_whole(older, &old).await {
+                self.replace_group(&current, &old).await?;
+                self.done.files += missing as u64;
+            }
+        } else if if_changed == IfChanged::Revert {
+            if self.is_group_whole(older, &old).await {
+                self.replace_group(&current, &old).await?;
+                self.done.reverted += differing.len() as u64;
+            }
+        } else if if_changed == IfChanged::KeepBoth {
+            self.done.changed += (differing.len() - missing) as u64;
+            let may_have_lost_data = has_only_lost_members || (is_repository && missing > 0);
+            if may_have_lost_data && self.is_group_whole(older, &old).await {
+                self.done.older_copies += u64::from(self.place_beside(&old, "older").await? == Placement::New);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the state that `newer` has of a group, to a writer that has begun with the old state.
+    pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
+        let (Ok(mut new), Ok(old)) = (newer.group_state(group).await, self.writer.group_state(group).await) else {
+            self.done.unreadable += 1;
+            return Ok(());
+        };
+        let differing = old.differing_keys(&new, newer.keys()).len() as u64;
+        if differing == 0 {
+            return Ok(());
+        }
+        if new.is_empty() {
+            self.done.files += differing;
+            return Ok(());
+        }
+        let members = new.members.len();
+        for (key, entry) in std::mem::take(&mut new.members) {
+            if self.is_whole(newer, &entry).await {
+                new.members.insert(key, entry);
+            }
+        }
+        if old.is_empty() && new.members.len() == members {
+            return self.replace_group(&old, &new).await;
+        }
+        self.done.reverted += if old.is_empty() { 0 } else { differing };
+        self.place_beside(&new, "newer").await.map(drop)
+    }
+
+    async fn is_group_whole(&mut self, reader: &Reader, state: &GroupState) -> bool {
+        for entry in state.members.values() {
+            if !self.is_whole(reader, entry).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Gives `wanted` the group's name. The `current` state is kept beside it, unless `wanted` includes it.
+    async fn replace_group(&mut self, current: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
+        let is_included = current
+            .significant()
+            .all(|(key, entry)| wanted.members.get(key).is_some_and(|other| self.session.same_content(entry, other)));
+        if !is_included && self.place_beside(current, "newer").await? == Placement::NoName {
+            return Ok(());
+        }
+        for key in current.members.keys() {
+            self.writer.remove_entry(key.clone()).await?;
+        }
+        if !self.put_group(wanted, wanted.group.root()).await? {
+            self.place_beside(wanted, "older").await?;
+        }
+        Ok(())
+    }
+
+    /// Puts a copy of a group beside it, with `label` in its name. If a file has taken the place of a folder above it,
+    /// the copy goes below `undeleted/`.
+    async fn place_beside(&mut self, state: &GroupState, label: &str) -> Result<Placement, SessionError> {
+        let root = state.group.root();
+        for number in 1..=NAMES {
+            let count = if number > 1 { format!(" {number}") } else { String::new() };
+            let beside = marked_name(root, &format!(" ({label}{count})"));
+            for name in [beside, [format!("undeleted{count}/").as_bytes(), root].concat().into()] {
+                let name = state.fitting_root(name);
+                let there = self.writer.group_state(&state.group.at(name.clone())).await?.members;
+                if there.is_empty() {
+                    if self.put_group(state, &name).await? {
+                        return Ok(Placement::New);
+                    }
+                    continue;
+                }
+                let copy = state.copied_to(&name);
+                let mut pairs = copy.values().zip(there.values());
+                if copy.keys().eq(there.keys()) && pairs.all(|(left, right)| self.session.same_content(left, right)) {
+                    return Ok(Placement::Existing);
+                }
+                break;
+            }
+        }
+        self.done.unreadable += 1;
+        Ok(Placement::NoName)
+    }
+
+    /// Returns false, and puts nothing, if a file or a folder is in the way.
+    async fn put_group(&mut self, state: &GroupState, root: &Bytes) -> Result<bool, SessionError> {
+        let members = state.copied_to(root);
+        for key in members.keys() {
+            match self.writer.place_for(key).await {
+                Err(SessionError::WrongKind { .. }) => return Ok(false),
+                checked => checked?,
+            };
+        }
+        for (key, entry) in members {
+            self.writer.put_entry(key, entry).await?;
+        }
+        Ok(true)
+    }
+}
+
+/// What has become of a copy of a group.
+#[derive(Debug, PartialEq, Eq)]
+enum Placement {
+    New,
+    /// An earlier undo has made the same copy.
+    Existing,
+    NoName,
+}
+
+/// Whether the database file exists, or anything significant of the repository.
+fn has_root(state: &GroupState) -> bool {
+    match &state.group {
+        FileGroup::Database(database) => state.members.contains_key(database),
+        FileGroup::Repository(_) => !state.is_empty(),
+    }
+}
