@@ -109,7 +109,7 @@ fn of_profile(error: &ProfileError) -> Option<String> {
 }
 
 fn of_file(error: &FileError) -> Option<String> {
-    let FileError::Write(path, why) = error else { return None };
+    let (FileError::Write(path, why) | FileError::NoSpaceForBoth(path, why)) = error else { return None };
     because(&format!("Potluck cannot write {}.", human::path(path)), why)
 }
 

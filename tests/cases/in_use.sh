@@ -37,15 +37,23 @@ case_a_newer_log_does_not_undo_a_restore_and_an_older_one_ruins_no_kept_file() {
     potluck backup f
     crashes 'delete from note where value > 100'
     ends 0 potluck restore --target /
-    says 'replaced .*notes.db-wal'
-    test -s f/notes.db-wal.replaced-1
+    says 'replaced .*notes.db, and moved'
+    same "$(sqlite3 f/replaced-by-restore-*/notes.db 'select count(*) from note')" 100
+    rm -r f/replaced-by-restore-*
     same "$(crashes 'select count(*) from note')" 500
+    # That reader has left an empty log and its index, which are no change.
+    test -e f/notes.db-shm
+    ends 0 potluck restore --target /
+    never_says 'replaced|moved'
     crashes 'delete from note where value > 200'
     potluck backup f
     sqlite3 f/notes.db 'delete from note where value > 7; vacuum'
     potluck restore --target / --keep
     same "$(sqlite3 f/notes.db 'select count(*) from note')" 7
+    ends 1 potluck restore latest "$here/f/notes.db-wal" --target /
+    says 'name the database'
     potluck restore latest "$here/f/notes.db" --target /
+    same "$(sqlite3 f/replaced-by-restore-*/notes.db 'select count(*) from note')" 7
     same "$(sqlite3 f/notes.db 'select count(*) from note')" 200
 }
 

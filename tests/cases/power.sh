@@ -32,11 +32,15 @@ cut_power() { cp --reflink=always images/live "images/$1"; }
 boots_after() { umount disk && mount -o loop "images/$1" disk; }
 restores() { potluck restore latest --flat --target disk/out "$@"; }
 
-# Every name has its old bytes or all its new ones, and no old file is gone.
+is_restored() { diff -r -x 'replaced-by-restore-*' f disk/out; }
+
+# Every name has its old bytes or all its new ones. No old name is gone, and no old file, since no backup has those.
 has_no_torn_file() {
     sums disk/out >found
+    same "$(grep -c ' ./photos/a[a-j]$' found)" 10
+    sed -i 's#/replaced-by-restore-[^/]*##' found
     ends 1 grep -vxFf allowed found
-    same "$(grep -c 'photos/a[a-j]$' found)" 10
+    sums old | ends 1 grep -vxFf found
 }
 
 cuts_during_a_restore() {
@@ -62,13 +66,13 @@ cuts_during_a_restore() {
     for cut in $(seq $cuts); do
         boots_after "$cut"
         has_no_torn_file
-        diff -r f disk/out >/dev/null 2>&1 || middle=$cut
+        is_restored >/dev/null 2>&1 || middle=$cut
     done
     boots_after "${middle:?}"
     restores
-    diff -r f disk/out
+    is_restored
     boots_after restored
-    diff -r f disk/out
+    is_restored
     boots_after folder
     diff -r f/letters disk/new/folder
     boots_after file

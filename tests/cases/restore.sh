@@ -167,6 +167,98 @@ case_a_full_disk_says_what_to_do() {
     mount -o remount,size=8m out
     potluck restore --target out
     diff -r f "out$here/f"
+    # The disk has no space for a second version.
+    mount -o remount,size=4m out
+    head -c 3M /dev/urandom | tee newer >"out$here/f/b"
+    ends 1 potluck restore --target out
+    says 'add --overwrite'
+    cmp newer "out$here/f/b"
+    potluck restore --target out --overwrite
+    diff -r f "out$here/f"
+    # No file can be renamed out of its file system.
+    mkdir -p out/f
+    mount -t tmpfs none out/f
+    echo newer >out/f/a
+    potluck restore latest f --flat --target out
+    same "$(cat out/f/replaced-by-restore-*/a)" newer
+}
+
+case_a_file_that_no_backup_has_is_moved_aside() {
+    vault
+    mkdir f/sub f/folder
+    ln -s a f/link
+    echo old >f/sub/stored
+    ln f/a f/twin
+    potluck backup f
+    echo new >f/sub/stored
+    potluck backup f
+    potluck put -r f live
+    cp -a f expected
+    rm -r f/{folder,link,twin}
+    echo old >f/sub/stored
+    for name in a folder link twin; do echo "unsaved $name" >f/$name; done
+    ends 0 potluck restore --target / --dry-run
+    says 'would move 4 local files'
+    same "$(cat f/link) $(echo f/replaced*)" 'unsaved link f/replaced*'
+    ends 0 potluck restore --target /
+    aside=$(echo "$here"/f/replaced-by-restore-*)
+    says "moved 4 local files .* to $aside "
+    same "$(cd "$aside" && cat -- * | xargs)" 'unsaved a unsaved folder unsaved link unsaved twin'
+    diff -r --no-dereference -x 'replaced-by-*' expected f
+    potluck status >shown || true
+    grep "moved aside .*51 B in $aside" shown
+    rm -r "$aside"
+    potluck status --json >shown || true
+    grep -F '"moved_aside":[]' shown
+
+    echo mine >f/sub/stored
+    ends 0 potluck get -r live f --json
+    says '"moved_aside":\{[^}]*/f/replaced-by-restore-'
+    same "$(cat f/replaced-by-restore-*/sub/stored)" mine
+    echo mine >dumped
+    potluck dump latest f/a --target dumped
+    same "$(cat dumped replaced-by-restore-*/dumped | xargs)" '1 mine'
+    rm -r replaced-by-restore-*
+    echo mine >dumped
+    potluck dump latest f/a --target dumped --overwrite
+    potluck dump latest f --target dumped
+    same "$(echo replaced*)" 'replaced*'
+}
+
+case_a_repository_is_replaced_or_kept_as_a_whole() {
+    needs git
+    vault
+    commits() { git -C f add "$1" && git -C f -c user.name=a -c user.email=a@example.com commit -qm "$1"; }
+    git init -q --template= f
+    head -c 9K /dev/urandom >f/b
+    commits b
+    id=$(potluck backup f | cut -c 10-17)
+    cp -a f/.git first
+    echo fetched >f/.git/FETCH_HEAD
+    rm -r f/.git/logs
+    ends 0 potluck restore --target /
+    never_says 'replaced|moved'
+    diff -r -x FETCH_HEAD first f/.git
+
+    git -C f checkout -qb today
+    commits a
+    git -C f pack-refs --all
+    cp -a f/.git second
+    potluck restore --target / --keep
+    ends 1 potluck restore latest f/.git/HEAD --target /
+    says 'only replaced as a whole'
+    diff -r second f/.git
+    potluck restore --target / --exclude logs
+    diff -r first f/.git
+    diff -r second f/replaced-by-restore-*/.git
+
+    # A repository that a snapshot has is not kept a second time.
+    rm -r f/replaced-by-restore-* f/.git
+    cp -a second f/.git
+    potluck backup f
+    potluck restore "$id" --target /
+    diff -r first f/.git
+    same "$(ls -A f | xargs)" '.git a b'
 }
 
 case_the_longest_path_comes_back_to_its_place() {

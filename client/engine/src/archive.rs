@@ -35,7 +35,9 @@ pub use self::filter::Excludes;
 pub use self::patterns::{Pattern, PatternError, PatternWarnings, Patterns};
 pub use self::put::{Input, Put, PutStats};
 pub use self::report::{Event, Phase, Reporter};
-pub use self::restore::{MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of};
+pub use self::restore::{
+    Displaced, DisplacedFolder, Displacer, MetadataErrors, Restore, RestoreOptions, RestoreStats, Selection, size_of,
+};
 pub(crate) use self::restore::{OutdatedFiles, Wave};
 pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};

@@ -5,6 +5,7 @@
 
 mod backups;
 mod brief;
+mod displaced;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -61,6 +62,7 @@ pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyho
         object["agent"] = json!(agent.as_ref().map(Report::object));
         object["gateway"] = json!(status.vault.as_ref().and_then(Serving::of));
         object["copies"] = json!(status.vault.as_ref().map(|vault| copies::objects(vault, status.now_ms)));
+        object["moved_aside"] = json!(status.vault.as_ref().map(displaced::objects));
         object["error"] = json!(error);
         screen.object(&object)?;
     } else if screen.is_watched() && !args.all && status.vault.is_some() {
@@ -162,6 +164,7 @@ fn table(status: &Status, agent: Option<&Report>) -> Table {
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, now_ms)) {
         table.fact("copy", line);
     }
+    displaced::add_to(status, &mut table);
     add_history(status, &mut table);
     add_problems(status, &mut table);
     if let Some(reports) = &status.reports {

@@ -9,7 +9,7 @@ use potluck_engine::message::Message;
 use potluck_proto::durable;
 
 use super::visit::{Item, Opened, Putting, Visit};
-use crate::archive::{Event, size_of};
+use crate::archive::{Displacer, Event, size_of};
 use crate::machine::awake::StayAwake;
 use crate::tasks::browse::{Placing, PutBack};
 use crate::{explain, human};
@@ -83,22 +83,34 @@ fn leave_out(visit: &Visit, count: u64, why: Message) {
 
 async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
     let opened = visit.open(false).await?;
+    let mut targets = Vec::new();
     for item in items {
         // The second pass says why one cannot be found.
         if let Ok((source, key, entry)) = opened.find(item).await {
             let bytes = size_of(&source.reader, &key, &entry).await?;
             note(visit, |it| it.total += bytes);
+            if *placing == Placing::Replace {
+                let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
+                targets.extend(task.target(&key, &entry).await);
+            }
         }
     }
+    let displacer = Displacer::new(&opened.session, &visit.home, &targets);
     for item in items {
-        if let Err(why) = one(visit, &opened, item, placing).await {
+        if let Err(why) = one(visit, &opened, item, placing, &displacer).await {
             leave_out(visit, 1, about(&human::name(crate::vault::path::name(&item.key.0)), &why));
         }
     }
     Ok(())
 }
 
-async fn one(visit: &Visit, opened: &Opened, item: &Item, placing: &Placing) -> anyhow::Result<()> {
+async fn one(
+    visit: &Visit,
+    opened: &Opened,
+    item: &Item,
+    placing: &Placing,
+    displacer: &Displacer,
+) -> anyhow::Result<()> {
     let (source, key, entry) = opened.find(item).await?;
     let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
     let target = task.target(&key, &entry).await.map_err(Message::plain)?;
@@ -106,6 +118,10 @@ async fn one(visit: &Visit, opened: &Opened, item: &Item, placing: &Placing) -> 
     let reporter = |event: Event<'_>| match event {
         Event::Advanced(bytes) => note(visit, |it| it.bytes += bytes),
         Event::LeftOut { path, reason, .. } => leave_out(visit, 0, about(&human::path(path), &reason.into())),
+        Event::Replaced { moved_to: Some(_), .. } | Event::Displaced { .. } => {
+            let folders = displacer.displaced().folders;
+            note(visit, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
+        }
         Event::Protected(why) => leave_out(visit, 0, Message::plain(why)),
         Event::Unavailable { files, .. } => {
             leave_out(visit, 0, Message::plain(format!("{}: on machines that are off", human::count(files, "file"))))
@@ -115,7 +131,7 @@ async fn one(visit: &Visit, opened: &Opened, item: &Item, placing: &Placing) -> 
         }
         _ => {}
     };
-    let stats = task.run(key, entry, &target, &reporter).await.map_err(|error| {
+    let stats = task.run(key, entry, &target, displacer, &reporter).await.map_err(|error| {
         note(visit, |it| it.files += error.restored);
         error.source
     })?;

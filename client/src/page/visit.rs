@@ -74,6 +74,8 @@ pub(super) struct Putting {
     /// The first few places, and the first few reasons.
     pub(super) places: Vec<String>,
     pub(super) problems: Vec<Message>,
+    /// The folders that have the replaced files which are in no backup.
+    pub(super) moved_to: Vec<String>,
     #[serde(skip)]
     pub(super) cancel: Arc<Notify>,
 }

@@ -78,6 +78,10 @@ pub enum FileError {
     /// This local path cannot be written.
     #[error("cannot write {}", human::path(.0))]
     Write(PathBuf, #[source] io::Error),
+    /// The disk is full, and the restore keeps files on it that [`overwrite`](super::RestoreOptions::overwrite) would
+    /// delete.
+    #[error("cannot write {}", human::path(.0))]
+    NoSpaceForBoth(PathBuf, #[source] io::Error),
     /// The target's file system refuses the length of the path.
     #[error(
         "its path or name is too long for the target: choose a shorter target, or fetch its folder alone with \

@@ -1,6 +1,6 @@
 //! How a job tells its front end what happens. Events carry facts; the front end chooses the words.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -88,8 +88,11 @@ pub enum Event<'a> {
     PassStarted,
     /// A restore has dealt with this many more bytes.
     Advanced(u64),
-    /// A different file at `path` was replaced, or would be in a dry run.
-    Replaced { path: &'a Path, nth: u64 },
+    /// A different file or file group at `path` was replaced, or would be in a dry run. If the vault lacks its
+    /// contents, it was `moved_to` another path first.
+    Replaced { path: &'a Path, moved_to: Option<&'a Path>, nth: u64 },
+    /// A restore has failed or was interrupted, after it has moved this many `files` into these `folders`.
+    Displaced { files: u64, folders: &'a [PathBuf] },
     /// `key` is restored as `path`, because the target cannot hold its name, or tell it from another one.
     Renamed { key: &'a [u8], path: &'a Path, nth: u64 },
     /// `key` had extended attributes that the snapshot lacks.

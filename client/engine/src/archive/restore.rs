@@ -3,24 +3,31 @@
 //! A file is written under a temporary name, and renamed once it is complete and on the disk. Nothing is counted or
 //! noted before that. Nothing is written through a link below the target: links are created last, and the folders on
 //! the way are checked.
+//!
+//! A local file is overwritten only if the vault has its contents (`versions`). Otherwise it is moved into a dated
+//! folder (`displaced`). A file group is kept, moved and restored as a whole (`rounds/databases`,
+//! `rounds/repositories`).
 
+mod displaced;
 mod files;
 mod finished;
-mod logs;
 mod metadata;
 mod outdated;
 mod places;
 mod queue;
 mod renamer;
+mod replacing;
 mod rounds;
 mod sparse;
+mod versions;
 mod wave;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+pub use self::displaced::{Displaced, DisplacedFolder, Displacer};
 pub use self::metadata::MetadataErrors;
 pub(crate) use self::outdated::OutdatedFiles;
 use self::rounds::{Rounds, Wanted};
@@ -29,6 +36,7 @@ use super::error::RestoreError;
 use super::patterns::Patterns;
 use super::report::Reporter;
 use super::unlisted::Unlisted;
+use crate::os::names;
 use crate::session::gifts::Gift;
 use crate::session::{Home, Reader, Session, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
@@ -67,16 +75,31 @@ impl Restore<'_> {
             Wanted::Yes if *key == above => Wanted::OnTheWay,
             wanted => wanted,
         };
-        Rounds::new(Restore { reader, ..self }, above.clone(), target, true).all(&selection.roots, &wanted).await
+        let displacer = Displacer::new(self.session, self.home, &selection.restored_places(&above, target));
+        let rounds = Rounds::new(Restore { reader, ..self }, above.clone(), target, true, &displacer);
+        rounds.all(&selection.roots, &wanted).await
     }
 
     /// Fetches one file, or one folder with its contents, as `target`.
     pub async fn get(self, key: Bytes, entry: Entry, target: &Path) -> Result<RestoreStats, RestoreError> {
+        let displacer = Displacer::new(self.session, self.home, &[target.into()]);
+        self.get_with(key, entry, target, &displacer).await
+    }
+
+    /// The same for one of several jobs that share a dated folder.
+    pub(crate) async fn get_with(
+        self,
+        key: Bytes,
+        entry: Entry,
+        target: &Path,
+        displacer: &Displacer,
+    ) -> Result<RestoreStats, RestoreError> {
         if entry.kind != Kind::Dir {
-            return Rounds::new(self, key.clone(), target, entry.size > files::SMALL).one(key, entry, target).await;
+            let is_long = entry.size > files::SMALL;
+            return Rounds::new(self, key.clone(), target, is_long, displacer).one(key, entry, target).await;
         }
         let reader = &self.reader.clone().with_catalog();
-        Rounds::new(Restore { reader, ..self }, key.clone(), target, true)
+        Rounds::new(Restore { reader, ..self }, key.clone(), target, true, displacer)
             .all(&[(key, entry)], &|_, _| Wanted::Yes)
             .await
     }
@@ -109,6 +132,8 @@ pub struct RestoreOptions {
     pub verify: bool,
     /// Keep existing files even if they differ.
     pub keep: bool,
+    /// Overwrite existing files even if the vault lacks their contents, and move nothing aside. `keep` takes priority.
+    pub overwrite: bool,
     /// Only count and report; write nothing.
     pub dry_run: bool,
     /// How long to wait for absent nodes after the last file that could be read.
@@ -124,8 +149,10 @@ pub struct RestoreStats {
     pub bytes: u64,
     /// Files that were already in place.
     pub same: u64,
-    /// Existing files that differed and were replaced.
+    /// Existing files that differed and were replaced. A file group counts as one.
     pub replaced: u64,
+    /// The replaced files that were moved aside.
+    pub displaced: Displaced,
     /// Existing files that differed and were kept.
     pub kept: u64,
     /// Files that were not restored.
@@ -197,6 +224,21 @@ impl Selection {
             total += size_of(reader, key, entry).await?;
         }
         Ok(total)
+    }
+
+    /// Where the selected files and folders go. A folder above the backed-up paths stands for those paths.
+    fn restored_places(&self, above: &[u8], target: &Path) -> Vec<PathBuf> {
+        let mut keys = Vec::new();
+        for (root, entry) in &self.roots {
+            let backed_up = self.paths.iter().filter_map(|path| path.strip_prefix(b"/"));
+            let inside = Vec::from_iter(backed_up.filter(|path| path.starts_with(root)));
+            if is_above(root, entry, &self.paths) && !inside.is_empty() {
+                keys.extend(inside);
+            } else {
+                keys.push(&root[..]);
+            }
+        }
+        keys.iter().map(|key| target.join(names::holdable(key.strip_prefix(above).unwrap_or_default()))).collect()
     }
 
     fn wants(&self, key: &[u8], entry: &Entry) -> Wanted {

@@ -16,6 +16,9 @@ use crate::os::{files, process};
 /// Precedes the process id at the end of a temporary name.
 const MARKER: &str = ".potluck-";
 
+/// Precedes the marker in the name of a [`TempFolder`].
+const FOLDER_SUFFIX: &str = ".staging";
+
 /// Most bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
 const NAME_LIMIT: usize = 200;
 
@@ -79,6 +82,27 @@ impl TempName {
     }
 }
 
+/// A temporary name for a folder, which the caller creates. Whatever has that name is removed on drop.
+pub(super) struct TempFolder {
+    pub(super) path: PathBuf,
+}
+
+impl TempFolder {
+    /// The `purpose` tells several such folders beside one `place` apart.
+    pub(super) fn beside(place: &Path, purpose: &str) -> Self {
+        let path = own_path(&place.with_file_name(format!("{purpose}{FOLDER_SUFFIX}")));
+        // An earlier process with the same id may have left one.
+        let _ = fs::remove_dir_all(&path);
+        Self { path }
+    }
+}
+
+impl Drop for TempFolder {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
 fn own_path(place: &Path) -> PathBuf {
     place.with_file_name(OsStr::from_bytes(&[prefix(place), std::process::id().to_string().into()].concat()))
 }
@@ -129,17 +153,19 @@ pub(super) fn older(path: &Path) -> Option<fs::File> {
     if is_file { fs::File::open(path).ok() } else { None }
 }
 
-/// Removes the temporary files of killed processes from a folder. Failure does no harm.
+/// Removes the temporary files and folders of killed processes from a folder. Failure does no harm.
 pub(super) fn clear(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| is_stale(folder, &entry.file_name())) {
-        let removed = fs::remove_file(entry.path());
+        let is_folder = entry.file_name().to_string_lossy().contains(&format!("{FOLDER_SUFFIX}{MARKER}"))
+            && entry.file_type().is_ok_and(|kind| kind.is_dir());
+        let removed = if is_folder { fs::remove_dir_all(entry.path()) } else { fs::remove_file(entry.path()) };
         tracing::debug!(path = %entry.path().display(), ?removed, "left by a process that was killed");
     }
 }
 
 /// Whether this is a temporary name whose process has ended.
-fn is_stale(folder: &Path, file: &OsStr) -> bool {
+pub(super) fn is_stale(folder: &Path, file: &OsStr) -> bool {
     let name = file.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
     let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());

@@ -31,6 +31,7 @@ mod guests;
 pub(crate) mod losses;
 mod reading;
 mod records;
+mod restoring;
 mod together;
 
 /// Three nodes, of which two are a quorum, and a device.

@@ -10,17 +10,18 @@ use clap::{Args, ValueEnum};
 
 use super::selection::{FilterFlags, tell_of_others};
 use crate::ExitCode;
-use crate::archive::size_of;
 use crate::archive::temporary::TempFile;
+use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
+use crate::cli::files::restored::{conclude, explain, report_displaced};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
 use crate::session::home::expanded;
 use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, pick};
-use crate::vault::entry::Kind;
+use crate::vault::entry::{Entry, Kind};
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -35,6 +36,8 @@ enum Format {
 #[command(
     after_help = "A file is written unchanged, and a folder as an archive with the snapshot's paths: 'potluck dump \
 latest /srv/photos | tar xf - -C /tmp'.\n\
+An archive replaces its --target. A file does so too, but if the vault lacks the target's contents, those are first \
+moved into a dated folder.\n\
 --host, --tag and --path choose the snapshot that 'latest' means."
 )]
 pub(crate) struct Dump {
@@ -50,6 +53,9 @@ pub(crate) struct Dump {
     /// Write into this file, not to standard output
     #[arg(long, short, value_name = "FILE")]
     target: Option<PathBuf>,
+    /// Overwrite the target even if its contents are in no backup, instead of moving it aside
+    #[arg(long, requires = "target")]
+    overwrite: bool,
     #[command(flatten)]
     filter: FilterFlags,
     #[command(flatten)]
@@ -78,6 +84,17 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     let cannot = |place: &PathBuf| format!("cannot write {}", place.display());
     // A pipe or a device is written to, not replaced.
     let is_special = |place: &&PathBuf| fs::metadata(place).is_ok_and(|there| !there.is_file() && !there.is_dir());
+    if let Some(place) = dump.target.as_ref().filter(|place| !is_dir && !is_special(place) && !place.is_dir()) {
+        // Only the bytes are dumped: the new file is private, and has the current time.
+        let contents = Entry { kind: Kind::File, mode: 0, mtime_ns: 0, other: Vec::new(), ..entry };
+        let options = RestoreOptions { overwrite: dump.overwrite, ..RestoreOptions::default() };
+        let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
+        let stats = restore.get(key, contents, place).await.map_err(explain)?;
+        drop(console);
+        report_displaced(&stats.displaced, "moved", context.screen)?;
+        session.close().await;
+        return Ok(conclude(&stats, context.screen));
+    }
     let temporary = match dump.target.as_ref().filter(|place| !is_special(place)) {
         Some(place) => Some((TempFile::new(place).with_context(|| cannot(place))?, place)),
         None => None,

@@ -14,7 +14,7 @@ use crate::ExitCode;
 use crate::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
-use crate::cli::files::restored::{asides, conclude, explain};
+use crate::cli::files::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use crate::cli::gaps;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
@@ -34,8 +34,9 @@ const SEARCHED: usize = 120;
 #[derive(Debug, Args)]
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
 Identical files are skipped, so an interrupted restore resumes. Files that differ are replaced, unless you give \
---keep.\n\
-Never touched: files that the snapshot lacks, the folders above the backed-up paths, and the keys that Potluck uses \
+--keep. If the vault lacks their contents, they are first moved into a dated folder inside the restored one. A SQLite \
+database with its journals, and a .git folder, are replaced or kept as a whole.\n\
+Never touched: other files that the snapshot lacks, the folders above the backed-up paths, and the keys that Potluck uses \
 on this machine.\n\
 If nodes are away, the readable files come first. The rest are fetched if the nodes return in time, and listed \
 otherwise.\n\
@@ -63,6 +64,9 @@ pub(crate) struct RestoreSnapshot {
     /// Keep existing files, even if they differ
     #[arg(long)]
     keep: bool,
+    /// Overwrite files whose contents are in no backup, instead of moving them aside
+    #[arg(long, conflicts_with = "keep")]
+    overwrite: bool,
     /// Read every restored file again and compare it with what was backed up
     #[arg(long)]
     verify: bool,
@@ -147,6 +151,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         preserve_all: true,
         verify: args.verify,
         keep: args.keep,
+        overwrite: args.overwrite,
         dry_run: args.dry_run,
         wait: args.wait.0,
     };
@@ -176,6 +181,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             "bytes": stats.bytes,
             "as_they_were": stats.same,
             "replaced": stats.replaced,
+            "moved_aside": MovedAside::from(&stats.displaced),
             "kept": stats.kept,
             "left_out": stats.left_out,
             "waiting": stats.waiting,
@@ -198,6 +204,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
                 format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
             }
         })?;
+        report_displaced(&stats.displaced, if args.dry_run { "would move" } else { "moved" }, context.screen)?;
         if args.paths.is_empty() && !is_shortened && !args.dry_run {
             tell_of_other_folder(context, &reader, kept).await?;
         }

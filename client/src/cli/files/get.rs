@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use clap::Args;
 
-use super::restored::{asides, conclude, explain};
+use super::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use super::target::{self, Source};
 use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
@@ -23,7 +23,8 @@ use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "A folder is copied under the target's name. End the target with a slash to copy into it instead."
+    after_help = "A folder is copied under the target's name. End the target with a slash to copy into it instead.\n\
+A local file that differs is replaced. If the vault lacks its contents, it is first moved into a dated folder."
 )]
 pub(crate) struct Get {
     /// Path in the vault
@@ -38,6 +39,9 @@ pub(crate) struct Get {
     /// Keep existing files, even if they differ
     #[arg(long)]
     keep: bool,
+    /// Overwrite files whose contents are in no backup, instead of moving them aside
+    #[arg(long, conflicts_with = "keep")]
+    overwrite: bool,
     #[command(flatten)]
     which: Which,
     #[command(flatten)]
@@ -104,7 +108,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
     let total = if context.screen.measures() { size_of(&reader, &key, &entry).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, total);
     let begun = Instant::now();
-    let options = RestoreOptions { keep: get.keep, ..RestoreOptions::default() };
+    let options = RestoreOptions { keep: get.keep, overwrite: get.overwrite, ..RestoreOptions::default() };
     let restore = Restore { session: &session, reader: &reader, home: &context.home, options, reporter: &console };
     let stats = restore.get(key, entry, &place).await.map_err(explain)?;
     drop(console);
@@ -114,6 +118,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
             "files": stats.files,
             "bytes": stats.bytes,
             "replaced": stats.replaced,
+            "moved_aside": MovedAside::from(&stats.displaced),
             "kept": stats.kept,
             "left_out": stats.left_out,
             "seconds": time.as_secs_f64(),
@@ -127,6 +132,7 @@ pub(crate) async fn get(context: &Context<'_>, get: Get) -> anyhow::Result<ExitC
             human::size(stats.bytes),
             human::pace(stats.bytes, time)
         ))?;
+        report_displaced(&stats.displaced, "moved", context.screen)?;
     }
     session.close().await;
     Ok(conclude(&stats, context.screen))

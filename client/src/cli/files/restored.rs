@@ -1,7 +1,10 @@
-//! What `get`, `restore` and `drill` say about the files that they have written.
+//! What `get`, `restore`, `dump` and `receive` say about the files that they have written.
 
-use crate::archive::{RestoreError, RestoreStats};
+use serde::Serialize;
+
+use crate::archive::{Displaced, FileError, RestoreError, RestoreStats};
 use crate::cli::failure;
+use crate::cli::terminal::console::displaced_files;
 use crate::cli::terminal::screen::Screen;
 use crate::{ExitCode, human};
 
@@ -12,6 +15,35 @@ pub(crate) fn asides(stats: &RestoreStats) -> String {
         [of(stats.same, "there already"), of(stats.replaced, "replaced"), of(stats.kept, "different but kept")];
     let asides: Vec<String> = asides.into_iter().flatten().collect();
     if asides.is_empty() { String::new() } else { format!(" ({})", asides.join(", ")) }
+}
+
+/// The field `moved_aside` of a summary in JSON.
+#[derive(Serialize)]
+pub(crate) struct MovedAside {
+    files: u64,
+    bytes: u64,
+    folders: Vec<String>,
+}
+
+impl From<&Displaced> for MovedAside {
+    fn from(Displaced { files, bytes, folders }: &Displaced) -> Self {
+        let folders = folders.iter().map(|folder| folder.to_string_lossy().into()).collect();
+        Self { files: *files, bytes: *bytes, folders }
+    }
+}
+
+/// Prints the summary's line on the files that were moved aside, if there are any. With `--quiet` it is a warning.
+pub(crate) fn report_displaced(displaced: &Displaced, verb: &str, screen: &Screen) -> std::io::Result<()> {
+    if displaced.files == 0 {
+        return Ok(());
+    }
+    let line =
+        format!("{verb} {} ({})", displaced_files(displaced.files, &displaced.folders), human::size(displaced.bytes));
+    if screen.quiet || screen.json {
+        screen.warn(line);
+        return Ok(());
+    }
+    screen.remark(line)
 }
 
 /// Warns about everything that was not restored, and returns the exit code.
@@ -31,7 +63,13 @@ pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
 /// Adds to an error how far the restore got.
 pub(crate) fn explain(error: RestoreError) -> anyhow::Error {
     let files = potluck_proto::human::many(error.restored, "file is", "files are");
-    if error.is_disk_full() {
+    if matches!(error.source, FileError::NoSpaceForBoth(..)) {
+        let cause = failure::text(&error.into());
+        anyhow::anyhow!(
+            "the disk is too small for the restored files and the local versions that may be in no backup. {files} \
+             restored. Free some space and run this again, or add --overwrite to delete those versions ({cause})"
+        )
+    } else if error.is_disk_full() {
         let cause = failure::text(&error.into());
         anyhow::anyhow!("the disk is full. {files} restored; make room and run this again ({cause})")
     } else if error.restored > 0 {

@@ -21,6 +21,7 @@ pub(super) fn table(status: &Status, agent: Option<&Report>) -> Table {
     for line in status.vault.iter().flat_map(|vault| copies::lines(vault, backup_ms, status.now_ms)) {
         table.fact("copy", line);
     }
+    super::displaced::add_to(status, &mut table);
     if let Some(room) = status.file_room() {
         table.fact("room", self::room(room));
     }

@@ -1,7 +1,7 @@
 //! Turns the events of a backup, put, restore or get into messages and a progress bar.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
@@ -89,13 +89,15 @@ impl Reporter for Console<'_> {
             }
             Event::Lost { path, nth } => self
                 .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
-            Event::Replaced { path, .. } if self.job == (Job::Restore { dry_run: true }) => {
+            Event::Replaced { path, moved_to, .. } if self.job == (Job::Restore { dry_run: true }) => {
+                let verb = if moved_to.is_some() { "move aside and replace" } else { "replace" };
                 // If standard output is closed, printing the summary fails too and ends the command.
-                let _ = meter
-                    .aside(|| screen.remark(format!("would replace {}", human::name(path.as_os_str().as_bytes()))));
+                let _ =
+                    meter.aside(|| screen.remark(format!("would {verb} {}", human::name(path.as_os_str().as_bytes()))));
             }
-            Event::Replaced { path, nth: ..=NAMED } => {
-                meter.aside(|| screen.note(format!("replaced {}", human::path(path))))
+            Event::Replaced { path, moved_to, nth: ..=NAMED } => {
+                let old = if moved_to.is_some() { ", and moved the old version aside" } else { "" };
+                meter.aside(|| screen.note(format!("replaced {}{old}", human::path(path))))
             }
             Event::Replaced { .. } => {}
             Event::Renamed { key, path, nth } => {
@@ -147,6 +149,7 @@ impl Reporter for Screen {
                     self.absence()
                 ));
             }
+            Event::Displaced { files, folders } => self.warn(format!("moved {}", displaced_files(files, folders))),
             Event::UnmatchedName(name) => {
                 self.warn(format!("--exclude '{}' fits nothing: put takes names, not patterns", human::path(name)))
             }
@@ -219,6 +222,12 @@ impl Reporter for Screen {
             | Event::Protected(_) => {}
         }
     }
+}
+
+/// Completes a sentence that begins with "moved".
+pub(crate) fn displaced_files(files: u64, folders: &[PathBuf]) -> String {
+    let folders = Vec::from_iter(folders.iter().map(|folder| human::path(folder))).join(" and ");
+    format!("{} that may be in no backup to {folders}", human::count(files, "local file"))
 }
 
 fn why_left_out(store: &Path) -> &'static str {

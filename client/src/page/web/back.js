@@ -28,7 +28,7 @@ export function actions(entries, sources, said) {
     if (!(await call("has-conflict", { items }))) return put({ replace: false });
     const other = sources.find((source) => !source.own);
     const from = other ? `ANOTHER computer, ${other.host}` : date(sources[0]?.time_ms ?? 0);
-    fill("conflict-text", `There is something else in the place of ${what}. “Keep both” puts the backup of ${from} beside it. “Replace” loses the changes that no backup has.`);
+    fill("conflict-text", `There is something else in the place of ${what}. “Keep both” puts the backup of ${from} beside it. “Replace” moves the files that no backup has into a folder with today's date.`);
     const answer = await choose("conflict");
     if (answer) await put({ replace: answer === "replace" });
   }, "main");
@@ -62,14 +62,15 @@ export async function putStoredVersionBack(path) {
 }
 
 /** @param {Putting} putting */
-function show({ ended, cancelled, bytes, total, files, same, left_out: leftOut, places, problems }) {
+function show({ ended, cancelled, bytes, total, files, same, left_out: leftOut, places, problems, moved_to: movedTo }) {
   const counts = [
     (files > 0 || same === 0) && `${count(files, "file")} put back`,
     same > 0 && `${count(same, "file")} there already`,
     leftOut > 0 && `${leftOut} left out`,
   ];
   const result = cancelled ? "Cancelled. The finished files stay." : `${counts.filter(Boolean).join(", ")}.`;
-  const lines = ended ? [...places.map((place) => [place]), ...problems.map((why) => ["Left out: ", ...told(why)])] : [];
+  const moved = movedTo.map((folder) => [`Replaced files that no backup has are now in ${folder}`]);
+  const lines = ended ? [...places.map((place) => [place]), ...moved, ...problems.map((why) => ["Left out: ", ...told(why)])] : [];
   fill("put-text", make("strong", {}, ended ? result : `Putting back ${total ? size(total) : ""}…`), ...lines.map((line) => make("div", {}, ...line)));
   part("putting").className = !ended ? "" : cancelled || leftOut + problems.length > 0 ? "warn" : "yes";
   Object.assign(typed("put-bar", HTMLProgressElement), { hidden: ended, value: bytes / (total || 1) });

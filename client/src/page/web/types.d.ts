@@ -151,7 +151,7 @@ export interface Status {
 
 export interface Putting {
   ended: boolean; cancelled: boolean; bytes: number; total: number; files: number; same: number; left_out: number;
-  places: string[]; problems: Message[];
+  places: string[]; problems: Message[]; moved_to: string[];
 }
 
 export type Fields = Record<string, string | number | boolean>;

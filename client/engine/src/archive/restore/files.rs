@@ -5,20 +5,24 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use bytes::Bytes;
+
+use super::displaced::{TreeSize, is_same_file};
 use super::finished::Finished;
 use super::outdated::OutdatedFiles;
 use super::queue::{Job, OrderedFiles};
-use super::renamer::{Placement, Renamer, Replacing};
+use super::renamer::{Placement, Renamer};
+use super::replacing::Replacing;
 use super::sparse::SparseWriter;
+use super::versions::StoredVersions;
 use super::{RestoreOptions, RestoreStats};
 use crate::archive::error::{FileError, at};
 use crate::archive::local::{Bounded, is_empty_folder};
 use crate::archive::report::{Event, Reporter};
 use crate::archive::temporary::{self, Leftovers, TempFile};
-use crate::os::files::{MAKES_SPECIAL, make_link, make_special, open_to_sync, replace};
-use crate::os::metadata::lstat;
+use crate::os::files::{MAKES_SPECIAL, make_link, make_special, open_to_sync, replace, space};
 use crate::os::simulated;
-use crate::os::{FileIdentity, FileMetadata, NameBytes, names};
+use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, INLINE_LIMIT, Kind, TARGET_LIMIT};
@@ -55,6 +59,9 @@ pub(super) struct Files<'a> {
     overcounted: u64,
     leftovers: Leftovers,
     renamer: Renamer,
+    versions: StoredVersions<'a>,
+    /// Some local file stays on the disk beside the one that replaces it.
+    pub(super) is_keeping_both: bool,
     /// `None` in a dry run, and for a small file alone.
     pub(super) finished: Option<Finished>,
 }
@@ -65,6 +72,8 @@ impl<'a> Files<'a> {
         reporter: &'a dyn Reporter,
         options: RestoreOptions,
         finished: Option<Finished>,
+        replacing: Replacing,
+        versions: StoredVersions<'a>,
     ) -> Self {
         Self {
             reader,
@@ -75,11 +84,9 @@ impl<'a> Files<'a> {
             partial: HashMap::new(),
             overcounted: 0,
             leftovers: Leftovers::default(),
-            renamer: Renamer::new(if options.keep {
-                Replacing::Only(OutdatedFiles::default())
-            } else {
-                Replacing::All
-            }),
+            renamer: Renamer::new(replacing),
+            versions,
+            is_keeping_both: false,
             finished,
         }
     }
@@ -94,9 +101,65 @@ impl<'a> Files<'a> {
         self.overcounted = self.overcounted.saturating_sub(bytes);
     }
 
-    pub(super) fn replaces(&mut self, path: &Path) {
+    pub(super) fn replacing(&self) -> &Replacing {
+        &self.renamer.replacing
+    }
+
+    /// Asks whether the vault has the contents of a local file that is about to be replaced. `there` is its metadata,
+    /// from before it is read. Returns whether it may be overwritten for as long as it stays unchanged.
+    pub(super) async fn examine(&mut self, key: &Bytes, place: &Path, there: &fs::Metadata) -> bool {
+        let Replacing::Safely { stored, .. } = &self.renamer.replacing else { return true };
+        if !there.is_file() {
+            return true;
+        }
+        // Reading a cloud's placeholder would download it.
+        let is_stored =
+            !there.is_placeholder() && Box::pin(self.versions.have_contents_of(key, place, there.len())).await;
+        if is_stored {
+            stored.add(place, there);
+        }
+        self.is_keeping_both |= !is_stored;
+        is_stored
+    }
+
+    pub(super) fn replaces(&mut self, path: &Path, moved_to: Option<&Path>) {
+        if let Replacing::Safely { stored, .. } = self.replacing() {
+            stored.remove(path);
+        }
         self.stats.replaced += 1;
-        self.reporter.report(Event::Replaced { path, nth: self.stats.replaced });
+        self.reporter.report(Event::Replaced { path, moved_to, nth: self.stats.replaced });
+    }
+
+    pub(super) fn count_same(&mut self, entry: &Entry) {
+        self.stats.same += 1;
+        self.advance(entry.size);
+    }
+
+    pub(super) fn count_kept(&mut self, entry: &Entry) {
+        self.stats.kept += 1;
+        self.advance(entry.size);
+    }
+
+    /// Counts a file that the caller has [fetched](Self::fetch), renamed and synced.
+    pub(super) fn count_created(&mut self, job: Job) {
+        self.count(job, &Placement::Created);
+    }
+
+    /// After a full disk, and only with the option `overwrite`: deletes the file or folder at `place` if `needed` bytes
+    /// fit once it is gone. Returns whether it has.
+    pub(super) fn delete_to_make_space(&mut self, place: &Path, needed: u64) -> bool {
+        let Ok(file) = open_to_sync(place) else { return false };
+        let Ok((_, free)) = space(&file) else { return false };
+        drop(file);
+        let partial = self.leftovers.of(place).map_or(0, |partial| TreeSize::of(&partial).bytes);
+        let would_fit = free + partial + TreeSize::of(place).bytes >= needed;
+        let is_deleted = matches!(self.replacing(), Replacing::All)
+            && would_fit
+            && fs::remove_file(place).or_else(|_| fs::remove_dir_all(place)).is_ok();
+        if is_deleted {
+            self.replaces(place, None);
+        }
+        is_deleted
     }
 
     /// The file system and the inode that all names of a file with hard links share.
@@ -127,21 +190,21 @@ impl<'a> Files<'a> {
                     self.stats.kept += 1;
                     others.push((job, Ok(Prepared::Kept)));
                 }
-                Ok(placement) => self.count(job, placement),
+                Ok(placement) => self.count(job, &placement),
             }
         }
         Ok(others)
     }
 
-    fn count(&mut self, Job { entry, place, .. }: Job, placement: Placement) {
-        if placement == Placement::Same {
+    fn count(&mut self, Job { entry, place, .. }: Job, placement: &Placement) {
+        if *placement == Placement::Same {
             self.stats.same += 1;
         } else {
             self.stats.files += 1;
             self.stats.bytes += entry.size;
         }
-        if placement == Placement::Replaced {
-            self.replaces(&place);
+        if let Placement::Replaced { moved_to } = placement {
+            self.replaces(&place, moved_to.as_deref());
         }
         self.finished.iter_mut().for_each(|finished| finished.add(&entry, &place));
         if let Some(group) = self.link_group(&entry) {
@@ -180,17 +243,48 @@ impl<'a> Files<'a> {
             let what = "is a device or a pipe and was not replaced: choose another target";
             return Err(FileError::InTheWay(place.into(), what));
         }
-        let same = there.is_ok() && self.is_as_it_was(entry, place).await?;
-        if there.is_ok() && !same && !self.renamer.replacing.allows(place) {
-            self.stats.kept += 1;
-            self.advance(entry.size);
+        let Ok(there) = there else { return self.make_or_link(job, false).await };
+        if self.is_as_it_was(entry, place).await? {
+            return self.make_or_link(job, true).await;
+        }
+        if !self.replacing().allows(place) {
+            self.count_kept(entry);
             return Ok(Prepared::Kept);
         }
-        let prepared = self.make_or_link(job, same).await?;
-        if there.is_ok() && !same && prepared == Prepared::Done {
-            self.replaces(place);
+        self.examine(&job.key, place, &there).await;
+        // A file with contents makes way for itself when it gets its name.
+        let mut moved_to = None;
+        if self.is_made_at_once(entry) {
+            moved_to = self.replacing().make_way(place).map_err(at(place))?;
+        }
+        let prepared = self.make_or_link(job, false).await?;
+        if prepared == Prepared::Done || moved_to.is_some() {
+            self.replaces(place, moved_to.as_deref());
         }
         Ok(prepared)
+    }
+
+    /// Takes an entry that the caller has found in its place.
+    pub(super) async fn accept(&mut self, job: &Job) -> Result<Prepared, FileError> {
+        self.make_or_link(job, true).await
+    }
+
+    /// Whether [`Self::make_or_link`] itself puts this entry in the place of another file.
+    fn is_made_at_once(&self, entry: &Entry) -> bool {
+        match entry.kind {
+            Kind::File => self.options.dry_run || self.first_name(entry).is_some(),
+            Kind::Symlink => true,
+            Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if MAKES_SPECIAL => {
+                self.options.preserve_all
+            }
+            _ => false,
+        }
+    }
+
+    /// The path at which another name of this file has been restored.
+    fn first_name(&self, entry: &Entry) -> Option<&Path> {
+        let (first, first_entry) = self.linked.get(&self.link_group(entry)?)?;
+        (first_entry.identity() == entry.identity()).then_some(first)
     }
 
     /// Creates a file, or a hard link if another of its names exists. `same` means that the content is in place.
@@ -203,11 +297,8 @@ impl<'a> Files<'a> {
         }
         self.attributes(entry)?;
         let group = self.link_group(entry);
-        if let Some((first, first_entry)) = group.and_then(|group| self.linked.get(&group))
-            && first_entry.identity() == entry.identity()
-        {
-            let inode = |path: &Path| lstat(path).map(|there| (there.dev(), there.ino())).ok();
-            let is_linked = same && inode(first) == inode(place);
+        if let Some(first) = self.first_name(entry) {
+            let is_linked = same && is_same_file(first, place);
             // The existing file stays until the link replaces it.
             let temporary = place.with_file_name(format!(".potluck-{}", std::process::id()));
             let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, place));
@@ -288,7 +379,7 @@ impl<'a> Files<'a> {
     }
 
     /// Whether `place` already holds this entry, apart from metadata.
-    async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
+    pub(super) async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
         match entry.kind {
             Kind::File => Ok(self.was_finished(entry, place) || self.is_there(entry, place).await?),
             Kind::Symlink => {
@@ -320,6 +411,12 @@ impl<'a> Files<'a> {
 
     /// Writes a file and hands it to the renamer. Its bytes come from `shared` as far as that has them.
     pub(super) async fn write(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
+        let TempFile { file, name } = self.fetch(job, shared).await?;
+        self.renamer.add(job.clone(), file, Some(name)).map_err(at(&job.place))
+    }
+
+    /// Writes a whole file under its temporary name. It is not synced yet.
+    pub(super) async fn fetch(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<TempFile, FileError> {
         let Job { entry, place, .. } = job;
         let (mut writer, older) = match shared {
             Some(_) => (SparseWriter::new(entry, place).map_err(at(place))?, None),
@@ -375,14 +472,14 @@ impl<'a> Files<'a> {
     }
 
     /// Sets a written file's length and metadata, and verifies it if asked to.
-    async fn finish(&mut self, writer: SparseWriter, job @ Job { entry, place, .. }: &Job) -> Result<(), FileError> {
+    async fn finish(&mut self, writer: SparseWriter, Job { entry, place, .. }: &Job) -> Result<TempFile, FileError> {
         let TempFile { file, mut name } = writer.end().map_err(at(place))?;
         if self.options.verify && !self.is_there(entry, &name.path).await? {
             name.is_kept = false;
             return Err(FileError::InTheWay(place.into(), "differs from the data that was written"));
         }
         self.stats.metadata_errors.set_metadata(&name.path, place, entry, self.options.preserve_all);
-        self.renamer.add(job.clone(), file, Some(name)).map_err(at(place))
+        Ok(TempFile { file, name })
     }
 
     async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {

@@ -1,4 +1,4 @@
-//! Local files that a restore may replace although it keeps all others, as long as nobody writes to them.
+//! Local files that a restore may overwrite, as long as nobody writes to them.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -28,6 +28,10 @@ pub(crate) struct OutdatedFiles(Arc<Mutex<HashMap<PathBuf, FileStamp>>>);
 impl OutdatedFiles {
     pub(crate) fn add(&self, path: &Path, metadata: &Metadata) {
         self.0.lock().insert(path.into(), FileStamp::of(metadata));
+    }
+
+    pub(super) fn remove(&self, path: &Path) {
+        self.0.lock().remove(path);
     }
 
     /// Whether this file was added, and has not changed since.

@@ -53,14 +53,22 @@ pub(super) struct Places {
     /// The folder most recently checked to have no link in its path.
     safe: PathBuf,
     /// The caller takes and reports these.
-    pub(super) changes: Vec<Change>,
+    pub(super) renamed: Vec<Renamed>,
+    /// Why [`Self::of`] has failed, if the caller can change that: see [`Self::allow_removing`].
+    pub(super) file_in_the_way: Option<FileInTheWay>,
+    removable: Option<PathBuf>,
 }
 
-pub(super) enum Change {
-    /// A folder replaces this file.
-    Replaces(PathBuf),
-    /// This key got a place with another name.
-    Renamed(Bytes, PathBuf),
+/// A key that got a place with another name.
+pub(super) struct Renamed {
+    pub(super) key: Bytes,
+    pub(super) place: PathBuf,
+}
+
+/// A file that has the place of the folder with this key.
+pub(super) struct FileInTheWay {
+    pub(super) key: Bytes,
+    pub(super) place: PathBuf,
 }
 
 /// A folder on the current branch.
@@ -106,7 +114,9 @@ impl Places {
             folders: BTreeMap::new(),
             guarded,
             safe: target.into(),
-            changes: Vec::new(),
+            renamed: Vec::new(),
+            file_in_the_way: None,
+            removable: None,
         }
     }
 
@@ -150,6 +160,19 @@ impl Places {
         }
     }
 
+    /// Lets the next call of [`Self::of`] delete the file at `place`, to create a folder there.
+    pub(super) fn allow_removing(&mut self, place: PathBuf) {
+        self.removable = Some(place);
+    }
+
+    /// The local folder that corresponds to a folder above the top key. `None` for any other key.
+    pub(super) fn above_target(&self, key: &[u8]) -> Option<PathBuf> {
+        let rest = self.root.key.strip_prefix(key).filter(|rest| !rest.is_empty())?;
+        let levels = rest.split_inclusive(|byte| *byte == b'/').count();
+        let target = std::path::absolute(&self.root.place).unwrap_or_default();
+        Some(target.ancestors().nth(levels).map(PathBuf::from).unwrap_or_default())
+    }
+
     /// Assigns a unique place in the current folder.
     fn claim(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let level = self.branch.last_mut().unwrap_or(&mut self.root);
@@ -181,12 +204,14 @@ impl Places {
             name = numbered(&name, twins.len());
         }
         let place = level.place.join(&name);
-        self.changes.extend((name.as_bytes() != path::name(key)).then(|| Change::Renamed(key.clone(), place.clone())));
+        if name.as_bytes() != path::name(key) {
+            self.renamed.push(Renamed { key: key.clone(), place: place.clone() });
+        }
         level.last = Some((key.clone(), place.clone()));
         Ok(place)
     }
 
-    /// Creates a folder, replacing a file if necessary.
+    /// Creates a folder, replacing a file if that was allowed.
     fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), FileError> {
         let there = match fs::symlink_metadata(place) {
             Ok(there) if there.is_dir() && self.is_in_use(place, VAULT_MARKS) => {
@@ -198,11 +223,14 @@ impl Places {
                 return Err(FileError::InTheWay(place.into(), what));
             }
             Ok(_) if self.options.keep => return Err(FileError::InTheWay(place.into(), "is a file and was kept")),
+            Ok(_) if self.removable.take().is_none_or(|removable| removable != place) => {
+                self.file_in_the_way = Some(FileInTheWay { key: key.clone(), place: place.into() });
+                return Err(FileError::InTheWay(place.into(), "is a file and was not replaced"));
+            }
             Ok(_) => {
                 if !self.options.dry_run {
                     fs::remove_file(place).map_err(at(place))?;
                 }
-                self.changes.push(Change::Replaces(place.into()));
                 None
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -14,8 +14,10 @@ use std::time::Duration;
 use potluck_proto::sync::Mutex;
 use tokio::sync::mpsc;
 
-use super::outdated::OutdatedFiles;
+use super::displaced::is_same_file;
 use super::queue::Job;
+use super::replacing::Replacing;
+use crate::archive::databases;
 use crate::archive::syncer::{HANDLES, Syncer};
 use crate::archive::temporary::TempName;
 use crate::os::simulated;
@@ -28,10 +30,13 @@ const BATCH_FILES: usize = 8192;
 const BATCH_BYTES: u64 = 256 << 20;
 
 /// What has become of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Placement {
     Created,
-    Replaced,
+    /// The file that had its place is gone, or was moved aside.
+    Replaced {
+        moved_to: Option<PathBuf>,
+    },
     /// Its content was in place already.
     Same,
     /// Another file has its place, and stays.
@@ -40,22 +45,6 @@ pub(super) enum Placement {
 
 /// A file that is on the disk, or has failed to get there.
 pub(super) type Placed = (Job, io::Result<Placement>);
-
-/// Which existing files a restore may replace.
-#[derive(Clone)]
-pub(super) enum Replacing {
-    All,
-    Only(OutdatedFiles),
-}
-
-impl Replacing {
-    pub(super) fn allows(&self, place: &Path) -> bool {
-        match self {
-            Self::All => true,
-            Self::Only(outdated) => outdated.has(place),
-        }
-    }
-}
 
 #[derive(Default)]
 struct Batch {
@@ -82,22 +71,35 @@ impl Batch {
         if let Err(error) = syncer.sync() {
             return files.into_iter().map(|(job, _)| (job, Err(copy_of(&error)))).collect();
         }
-        let rename = |(job, name): (Job, Option<TempName>)| {
-            let placement = match name {
-                None => Ok(Placement::Same),
-                Some(name) if job.place.symlink_metadata().is_err() => {
-                    name.rename(&job.place).map(|()| Placement::Created)
-                }
-                // That file has appeared while this one was on its way.
-                Some(mut name) if !replacing.allows(&job.place) => {
-                    name.is_kept = false;
-                    Ok(Placement::Kept)
-                }
-                Some(name) => name.rename(&job.place).map(|()| Placement::Replaced),
+        let mut placed = Vec::new();
+        let mut preserved = Vec::new();
+        for (job, name) in files {
+            let Some(mut name) = name else {
+                placed.push((job, Ok(Placement::Same)));
+                continue;
             };
-            (job, placement)
-        };
-        let mut placed = Vec::from_iter(files.into_iter().map(rename));
+            let placement = if job.place.symlink_metadata().is_err() {
+                name.rename(&job.place).map(|()| Placement::Created)
+            } else if !replacing.allows(&job.place) {
+                // That file has appeared while this one was on its way.
+                name.is_kept = false;
+                Ok(Placement::Kept)
+            } else if let Some(displacer) = replacing.displacer_for([&*job.place])
+                && !databases::has_log(&job.place)
+            {
+                // One sync will cover all that this batch moves aside.
+                preserved.push((displacer, displacer.preserve(&job.place, &[]), job, name));
+                continue;
+            } else {
+                replace(replacing, &job.place, name, None)
+            };
+            placed.push((job, placement));
+        }
+        for (displacer, moved_to, job, name) in preserved {
+            let synced = moved_to.and_then(|moved_to| displacer.sync().map(|()| moved_to));
+            let placement = synced.and_then(|moved_to| replace(replacing, &job.place, name, Some(moved_to)));
+            placed.push((job, placement));
+        }
         let folders = placed.iter().filter(|(_, result)| result.is_ok()).filter_map(|(job, _)| job.place.parent());
         let folders = BTreeSet::from_iter(folders.map(|folder| folder.as_os_str()));
         let added = folders.into_iter().try_for_each(|folder| syncer.add_path(folder.as_ref()));
@@ -108,6 +110,17 @@ impl Batch {
         }
         placed
     }
+}
+
+/// Renames a new file over a local one, which may have been `preserved` under another name.
+fn replace(replacing: &Replacing, place: &Path, name: TempName, preserved: Option<PathBuf>) -> io::Result<Placement> {
+    let moved_to = match preserved {
+        Some(link) if is_same_file(place, &link) => Some(link),
+        // An editor may have saved a new file under this name meanwhile.
+        preserved => replacing.make_way(place)?.or(preserved),
+    };
+    name.rename(place)?;
+    Ok(Placement::Replaced { moved_to })
 }
 
 fn copy_of(error: &io::Error) -> io::Error {

@@ -1,8 +1,12 @@
-//! The order of a restore: readable files, then files from nodes that come back, then links, then folder metadata.
+//! The order of a restore: readable files, then files from nodes that come back, then the repositories that
+//! replace local ones, then links, then folder metadata.
+
+mod databases;
+mod repositories;
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,20 +15,23 @@ use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
+use self::repositories::{LocalMembers, Repository};
+use super::displaced::{Displaced, Displacer};
 use super::files::{Files, Prepared};
 use super::finished::Finished;
-use super::logs;
-use super::places::{Change, Places, is_last_mark};
+use super::places::{FileInTheWay, Places, Renamed, is_last_mark};
 use super::queue::{FetchQueue, Job, OrderedFiles};
-use super::{OutdatedFiles, Restore, RestoreOptions, RestoreStats};
-use crate::archive::databases;
+use super::replacing::Replacing;
+use super::versions::StoredVersions;
+use super::{OutdatedFiles, Restore, RestoreOptions, RestoreStats, size_of};
+use crate::archive::databases::{has_log, may_be_one};
 use crate::archive::error::{FileError, RestoreError, at, is_full, wants_nodes};
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
 use crate::archive::unlisted::Unlisted;
 use crate::os::NameBytes;
 use crate::os::simulated;
-use crate::session::{Reader, Session, SessionError};
+use crate::session::{Home, Reader, Session, SessionError};
 use crate::vault::entry::{Content, Entry, Kind};
 
 /// Most files remembered while they wait for nodes. If there are more, the whole tree is scanned again.
@@ -49,6 +56,8 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 #[derive(Default)]
 struct Deferred {
     links: Vec<Job>,
+    /// The `.git` folders that replace local ones.
+    repositories: Vec<Job>,
     /// Files that absent nodes may have, each with its read error.
     waiting: Vec<(Job, SessionError)>,
     /// The number of such files beyond [`REMEMBERED`].
@@ -70,11 +79,14 @@ impl Deferred {
 pub(super) struct Rounds<'a> {
     session: &'a Session,
     reader: &'a Reader,
+    home: &'a Home,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
     /// It is dropped before `places`, which makes folders read-only again.
     files: Files<'a>,
     places: Places,
+    /// It is dropped after `files`, which may move more files aside.
+    notice: DisplacedNotice<'a>,
     queue: FetchQueue,
     /// The groups of hard links whose first name may not be in its place yet, and their other names.
     link_groups: HashSet<(u64, u64)>,
@@ -83,31 +95,42 @@ pub(super) struct Rounds<'a> {
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
     failure: Option<(Bytes, FileError)>,
-    /// The keys of the logs that go with their databases, until the round has passed them.
-    logs: HashSet<Bytes>,
+    /// The keys of the files that go with their databases, until the round has passed them.
+    companions: HashSet<Bytes>,
+    repository: Option<Repository>,
+    /// Set while a repository is staged: the members of the one that it will replace.
+    seeds: Option<&'a LocalMembers>,
+    is_recovery: bool,
     /// Gets the keys whose places something else has. They are then no failure.
     taken: Option<&'a Mutex<HashSet<Bytes>>>,
 }
 
 impl<'a> Rounds<'a> {
     /// The key `top` maps to `target`. A restore that `is_long` keeps a journal.
-    pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path, is_long: bool) -> Self {
+    pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path, is_long: bool, displacer: &Displacer) -> Self {
         let Restore { session, reader, home, options, reporter } = restore;
         let finished = (is_long && !options.dry_run).then(|| Finished::of(session, target, options));
+        let displacer = displacer.clone().with_dry_run(options.dry_run);
+        let replacing = Replacing::new(options, &displacer);
         Self {
             session,
             reader,
+            home,
             reporter,
             options,
             places: Places::new(top, target, home.path(), options),
-            files: Files::new(reader, reporter, options, finished),
+            files: Files::new(reader, reporter, options, finished, replacing, StoredVersions::new(session)),
+            notice: DisplacedNotice { displacer, reporter, is_due: !options.dry_run },
             queue: FetchQueue::default(),
             link_groups: HashSet::new(),
             other_names: Vec::new(),
             deferred: Deferred::default(),
             named: HashSet::new(),
             failure: None,
-            logs: HashSet::new(),
+            companions: HashSet::new(),
+            repository: None,
+            seeds: None,
+            is_recovery: false,
             taken: None,
         }
     }
@@ -118,19 +141,28 @@ impl<'a> Rounds<'a> {
 
     pub(super) fn replacing_only(mut self, outdated: &OutdatedFiles) -> Self {
         self.files.replace_only(outdated.clone());
+        self.is_recovery = true;
         self
     }
 
     /// Restores one file or link at exactly `place`.
     pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
         let job = Job { key, entry, place: place.into() };
-        let made = self.make_with_logs(&job).await;
+        let made = Box::pin(self.make_only(&job)).await;
         let sync =
             |_| if self.options.dry_run { Ok(()) } else { Syncer::default().sync_way_to(place).map_err(at(place)) };
         match made.and_then(sync) {
             Ok(()) => Ok(self.end()),
             Err(error) => Err(self.error(Some(job.key), error)),
         }
+    }
+
+    async fn make_only(&mut self, job: &Job) -> Result<Prepared, FileError> {
+        if self.take_in_repository(&job.key, &job.entry, Wanted::Yes).await? {
+            return Ok(Prepared::Done);
+        }
+        self.check_lone_journal(job).await?;
+        self.make_whole(job).await
     }
 
     /// Restores the named files, and the `wanted` parts of the named folders. They are sorted and not nested.
@@ -151,12 +183,20 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    fn end(self) -> RestoreStats {
+    fn end(mut self) -> RestoreStats {
+        self.notice.is_due = false;
+        self.files.stats.displaced = self.notice.displacer.displaced();
         self.files.finished.filter(|_| self.files.stats.left_out == 0).inspect(Finished::end);
         self.files.stats
     }
 
     fn error(&self, key: Option<Bytes>, source: FileError) -> RestoreError {
+        let source = match source {
+            FileError::Write(path, error) if is_full(&error) && self.files.is_keeping_both => {
+                FileError::NoSpaceForBoth(path, error)
+            }
+            source => source,
+        };
         RestoreError { restored: self.files.stats.files + self.files.stats.same, key, source }
     }
 
@@ -205,6 +245,16 @@ impl<'a> Rounds<'a> {
                 self.drain().await?;
             }
         }
+        for repository in std::mem::take(&mut self.deferred.repositories) {
+            let mut replaced = self.replace_repository(&repository).await;
+            if is_disk_full(&replaced) {
+                let needed = size_of(self.reader, &repository.key, &repository.entry).await?;
+                if self.files.delete_to_make_space(&repository.place, needed) {
+                    replaced = self.replace_repository(&repository).await;
+                }
+            }
+            replaced.or_else(|error| self.leave_out(&repository.key, error))?;
+        }
         for link in std::mem::take(&mut self.deferred.links) {
             self.make_late(link).await?;
         }
@@ -216,7 +266,8 @@ impl<'a> Rounds<'a> {
         let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
         (self.files.stats, self.deferred, self.failure) =
             (RestoreStats { files, bytes, replaced, ..RestoreStats::default() }, Deferred::default(), None);
-        self.logs.clear();
+        self.companions.clear();
+        self.repository = None;
         self.reporter.report(Event::PassStarted);
         for (key, entry) in named.iter().filter(|(key, _)| !key.is_empty()) {
             self.expect_ancestors(key, entry).await?;
@@ -263,15 +314,19 @@ impl<'a> Rounds<'a> {
         if entry.kind == Kind::Dir {
             self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
         }
-        if self.logs.remove(&key) || wanted == Wanted::No {
+        self.files.stats.any_wanted |= wanted == Wanted::Yes;
+        if self.companions.remove(&key) {
             return Ok(());
         }
-        self.files.stats.any_wanted |= wanted == Wanted::Yes;
+        match self.take_in_repository(&key, &entry, wanted).await {
+            Ok(false) if wanted != Wanted::No => {}
+            Ok(_) => return Ok(()),
+            Err(error) => return self.leave_out(&key, error),
+        }
         let place = match (entry.kind == Kind::Dir) == key.ends_with(b"/") {
-            true => self.places.of(&key),
+            true => self.place_of(&key).await,
             false => Err(FileError::Unsupported("its path does not match its kind".into())),
         };
-        self.report_changes();
         let job = match place {
             Ok(place) => Job { key, entry, place },
             Err(error) => return self.leave_out(&key, error),
@@ -280,6 +335,17 @@ impl<'a> Rounds<'a> {
             self.files.stats.incomplete += 1;
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
+        if job.entry.kind == Kind::File && self.is_verified(&job.key) && self.files.link_group(&job.entry).is_none() {
+            let accepted = self.files.accept(&job).await;
+            self.settle(job, accepted)?;
+            return self.collect(false).await;
+        }
+        if self.repository.is_none()
+            && let Err(error) = self.check_lone_journal(&job).await
+        {
+            return self.leave_out(&job.key, error);
+        }
+        self.seed(&job);
         self.admit(job).await
     }
 
@@ -290,9 +356,10 @@ impl<'a> Rounds<'a> {
             self.drain().await?;
         }
         // An error shows again when the file is made.
-        let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await;
-        let is_plain = logs.as_ref().is_ok_and(Vec::is_empty);
-        self.logs.extend(logs.into_iter().flatten().filter_map(|(key, _, entry)| entry.map(|_| key)));
+        let companions = self.companions(&job).await;
+        let is_plain = companions.as_ref().is_ok_and(Vec::is_empty);
+        let stored = companions.into_iter().flatten().filter(|member| member.entry.is_some());
+        self.companions.extend(stored.map(|member| member.key));
         match job.entry.kind {
             Kind::Dir => {}
             Kind::Symlink => self.deferred.links.push(job),
@@ -328,9 +395,7 @@ impl<'a> Rounds<'a> {
             tokio::task::consume_budget().await;
             match self.places.check(&job.place) {
                 // A program has opened the database while its file was queued.
-                Ok(()) if databases::may_be_one(job.entry.size) && databases::has_log(&job.place) => {
-                    self.make(job).await?
-                }
+                Ok(()) if may_be_one(job.entry.size) && has_log(&job.place) => self.make(job).await?,
                 Ok(()) => self.write(job, Some(&mut ordered)).await?,
                 Err(error) => self.leave_out(&job.key, error)?,
             }
@@ -346,8 +411,11 @@ impl<'a> Rounds<'a> {
     async fn write(&mut self, job: Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let mut written = self.files.write(&job, shared).await;
         // A file that is replaced frees its room only when the new one gets its name.
-        if matches!(&written, Err(FileError::Write(_, error)) if is_full(error)) && !self.files.is_idle() {
+        if is_disk_full(&written) && !self.files.is_idle() {
             self.collect(true).await?;
+            written = self.files.write(&job, None).await;
+        }
+        if is_disk_full(&written) && self.files.delete_to_make_space(&job.place, job.entry.size) {
             written = self.files.write(&job, None).await;
         }
         self.settle(job, written.map(|()| Prepared::Done))?;
@@ -362,27 +430,20 @@ impl<'a> Rounds<'a> {
     /// Creates an entry by itself.
     async fn make(&mut self, job: Job) -> Result<(), FileError> {
         self.collect(true).await?;
-        let made = self.make_with_logs(&job).await;
+        let made = self.make_whole(&job).await;
         self.settle(job, made)
     }
 
-    async fn make_with_logs(&mut self, job: &Job) -> Result<Prepared, FileError> {
-        let logs = logs::of(self.reader, &job.key, &job.entry, &job.place).await?;
-        // With the same file, a newer log is all that differs.
-        let has_newer_log = logs.iter().any(|(_, log, _)| log.exists()) && job.place.exists();
-        if self.files.make(job).await? == Prepared::Kept || (self.options.keep && has_newer_log) {
-            return Ok(Prepared::Kept);
-        }
-        for log in logs {
-            // A gift moves none of its recipient's files.
-            if !self.reader.is_of_gift() {
-                self.files.set_aside(&log, self.options.dry_run).await?;
-            }
-            if let (key, place, Some(entry)) = log {
-                self.files.make(&Job { key, entry, place }).await?;
+    async fn make_whole(&mut self, job: &Job) -> Result<Prepared, FileError> {
+        let made = Box::pin(self.make_with_companions(job)).await;
+        if is_disk_full(&made) {
+            let companions = self.companions(job).await?;
+            let beside: u64 = companions.iter().filter_map(|member| Some(member.entry.as_ref()?.size)).sum();
+            if self.files.delete_to_make_space(&job.place, job.entry.size + beside) {
+                return Box::pin(self.make_with_companions(job)).await;
             }
         }
-        Ok(Prepared::Done)
+        made
     }
 
     async fn make_late(&mut self, job: Job) -> Result<(), FileError> {
@@ -430,7 +491,7 @@ impl<'a> Rounds<'a> {
         }
         self.files.stats.left_out += deferred.forgotten + deferred.unlisted.files;
         if all > 0 {
-            self.files.stats.waiting = if away.is_empty() { 0 } else { all };
+            self.files.stats.waiting += if away.is_empty() { 0 } else { all };
             self.reporter.report(Event::Unavailable { files: all, away });
         }
         Ok(())
@@ -447,15 +508,46 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    fn report_changes(&mut self) {
-        for change in std::mem::take(&mut self.places.changes) {
-            match change {
-                Change::Replaces(place) => self.files.replaces(&place),
-                Change::Renamed(key, place) => {
-                    self.files.stats.renamed += 1;
-                    self.reporter.report(Event::Renamed { key: &key, path: &place, nth: self.files.stats.renamed });
-                }
+    /// See [`Places::of`]. A file in the way of a folder is replaced like any other.
+    async fn place_of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
+        let mut place = self.places.of(key);
+        if let Some(FileInTheWay { key: folder, place: file }) = self.places.file_in_the_way.take() {
+            let there = file.symlink_metadata().map_err(at(&file))?;
+            self.files.examine(&folder.slice(..folder.len() - 1), &file, &there).await;
+            let moved_to = self.files.replacing().make_way(&file).map_err(at(&file))?;
+            if moved_to.is_none() || self.options.dry_run {
+                self.places.allow_removing(file.clone());
             }
+            place = self.places.of(key);
+            self.places.file_in_the_way = None;
+            if place.is_ok() || moved_to.is_some() {
+                self.files.replaces(&file, moved_to.as_deref());
+            }
+        }
+        for Renamed { key, place } in std::mem::take(&mut self.places.renamed) {
+            self.files.stats.renamed += 1;
+            self.reporter.report(Event::Renamed { key: &key, path: &place, nth: self.files.stats.renamed });
+        }
+        place
+    }
+}
+
+fn is_disk_full<T>(result: &Result<T, FileError>) -> bool {
+    matches!(result, Err(FileError::Write(_, error)) if is_full(error))
+}
+
+/// Names the dated folder when a restore fails or is dropped, and so has no summary.
+struct DisplacedNotice<'a> {
+    displacer: Displacer,
+    reporter: &'a dyn Reporter,
+    is_due: bool,
+}
+
+impl Drop for DisplacedNotice<'_> {
+    fn drop(&mut self) {
+        let Displaced { files, folders, .. } = self.displacer.displaced();
+        if self.is_due && files > 0 {
+            self.reporter.report(Event::Displaced { files, folders: &folders });
         }
     }
 }

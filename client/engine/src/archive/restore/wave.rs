@@ -9,6 +9,7 @@ use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 
 use super::Restore;
+use super::displaced::Displacer;
 use super::outdated::OutdatedFiles;
 use super::rounds::{Rounds, Wanted};
 use crate::archive::error::RestoreError;
@@ -45,6 +46,8 @@ impl Restore<'_> {
         let roots = std::slice::from_ref(wave.root);
         let taken = Mutex::new(HashSet::new());
         let mut waits = false;
+        // It stays unused, since a wave keeps what is in its way.
+        let displacer = &Displacer::new(self.session, self.home, &[]);
         if let Some((above, target)) = &wave.target {
             let wanted = |key: &[u8], entry: &Entry| match entry.kind {
                 _ if !(wave.is_due)(key) => Wanted::No,
@@ -56,7 +59,8 @@ impl Restore<'_> {
                 }
                 _ => Wanted::Yes,
             };
-            let rounds = Rounds::new(Restore { ..self }, above.clone(), target, true).replacing_only(wave.outdated);
+            let rounds =
+                Rounds::new(Restore { ..self }, above.clone(), target, true, displacer).replacing_only(wave.outdated);
             waits = rounds.noting_taken(&taken).all(roots, &wanted).await?.waiting > 0;
         }
         let taken = std::mem::take(&mut *taken.lock());
@@ -76,7 +80,8 @@ impl Restore<'_> {
             _ if all_go_aside && (wave.is_due)(key) => Wanted::Yes,
             _ => Wanted::No,
         };
-        let rounds = Rounds::new(Restore { reporter, ..self }, top, aside, true).replacing_only(wave.outdated);
+        let rounds =
+            Rounds::new(Restore { reporter, ..self }, top, aside, true, displacer).replacing_only(wave.outdated);
         let stats = rounds.all(roots, &wanted).await?;
         Ok(WaveOutcome { waits: waits || stats.waiting > 0, lacks_places: stats.kept > 0 })
     }

@@ -1,4 +1,4 @@
-//! Decides where a file or a folder goes when it is put back. Only [`Placing::Replace`] ever overwrites anything.
+//! Decides where a file or a folder goes when it is put back. Only [`Placing::Replace`] ever replaces anything.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -10,7 +10,7 @@ use potluck_proto::text::clip;
 use super::Source;
 use crate::archive::databases;
 use crate::archive::local::Bounded;
-use crate::archive::{Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
+use crate::archive::{Displacer, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
 use crate::dates;
 use crate::os::{FileMetadata, names};
 use crate::session::{Home, Session};
@@ -29,7 +29,7 @@ const EXTENSION_LIMIT: usize = 32;
 pub enum Placing {
     /// To their own place, or beside it with the backup's date if something else is there.
     KeepBoth,
-    /// To their own place. Files that the backup lacks stay.
+    /// To their own place. Files that the backup lacks stay, and versions that the vault lacks are moved aside.
     Replace,
     /// Into this folder, beside what is there.
     Into(PathBuf),
@@ -69,11 +69,13 @@ impl PutBack<'_> {
         if real.zip(self.home.path().canonicalize().ok()).is_some_and(|(real, home)| real.starts_with(home)) {
             return Err("nothing is put into Potluck's own folder");
         }
-        let Ok(there) = place.symlink_metadata() else { return Ok(place) };
-        if *self.placing == Placing::Replace {
+        let there = place.symlink_metadata();
+        // The log of a deleted database takes its place too.
+        if *self.placing == Placing::Replace || (there.is_err() && !databases::has_log(&place)) {
             return Ok(place);
         }
-        if there.is_file()
+        if let Ok(there) = there
+            && there.is_file()
             && !there.is_placeholder()
             && there.len() == entry.size
             && entry.kind == Kind::File
@@ -88,17 +90,20 @@ impl PutBack<'_> {
         names.into_iter().find(|name| name.symlink_metadata().is_err()).ok_or("too many copies are there already")
     }
 
-    /// Restores an entry as its [`PutBack::target`].
+    /// Restores an entry as its [`PutBack::target`]. Entries that are put back together share the `displacer`.
     pub async fn run(
         &self,
         key: Bytes,
         entry: Entry,
         target: &Path,
+        displacer: &Displacer,
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
         let (Self { session, home, source, .. }, keep) = (self, *self.placing != Placing::Replace);
         let options = RestoreOptions { preserve_all: source.has_places(session), keep, ..RestoreOptions::default() };
-        Restore { session, reader: &source.reader, home, options, reporter }.get(key, entry, target).await
+        Restore { session, reader: &source.reader, home, options, reporter }
+            .get_with(key, entry, target, displacer)
+            .await
     }
 }
 

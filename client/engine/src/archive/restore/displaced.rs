@@ -1,0 +1,301 @@
+//! Moves the local files that a restore must not overwrite into a dated folder, where they keep their relative paths.
+//!
+//! The folder is created with its first file, directly inside the restored folder. Nothing is ever copied, so a file on
+//! another file system gets a folder of the same name there. So does a file whose restored folder is not writable.
+//!
+//! Where the file system has hard links, a file is linked into the folder, and that is synced before the file loses its
+//! old name. Elsewhere it is renamed.
+
+mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use potluck_proto::sync::Mutex;
+
+pub use self::record::DisplacedFolder;
+pub(super) use self::record::TreeSize;
+use crate::archive::databases::path_of;
+use crate::archive::syncer::Syncer;
+use crate::dates;
+use crate::os::metadata::{lstat, set_owner, stat};
+use crate::os::{FileIdentity, FileMetadata, files};
+use crate::session::{Home, Session, VaultFolder};
+
+/// The date and time follow this in the folder's name.
+const NAME_PREFIX: &str = "replaced-by-restore-";
+
+/// Most numbers that are tried for a name that is taken.
+const NAME_ATTEMPTS: u32 = 1000;
+
+/// The original folders may have been private, so only their owner may enter the new ones.
+const FOLDER_MODE: u32 = 0o700;
+
+/// The local files that a restore has moved aside, because the vault lacks their contents.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Displaced {
+    /// Number of files.
+    pub files: u64,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// The dated folder that has them. There are several only if the files cannot be renamed into one.
+    pub folders: Vec<PathBuf>,
+}
+
+/// The dated folder of one restore. Clones share it.
+#[derive(Clone)]
+pub struct Displacer {
+    started_ms: u64,
+    /// The number of components in the absolute path of the restored folder.
+    depth: usize,
+    /// The vault whose status lists the folder.
+    vault: Option<VaultFolder>,
+    is_dry_run: bool,
+    state: Arc<Mutex<DisplacerState>>,
+}
+
+#[derive(Default)]
+struct DisplacerState {
+    /// The dated folders, by the folder that each is in.
+    folders: BTreeMap<PathBuf, PathBuf>,
+    size: TreeSize,
+    /// Folders with new names that may not be on the disk yet.
+    unsynced: BTreeSet<PathBuf>,
+}
+
+impl Displacer {
+    /// For a restore of the files and folders at these local paths. The deepest folder that holds or is each of them
+    /// counts as the restored folder.
+    #[must_use]
+    pub fn new(session: &Session, home: &Home, restored: &[PathBuf]) -> Self {
+        Self::at(session.now_ms(), record::local_vault(session, home), restored)
+    }
+
+    fn at(started_ms: u64, vault: Option<VaultFolder>, restored: &[PathBuf]) -> Self {
+        let paths = Vec::from_iter(restored.iter().filter_map(|path| std::path::absolute(path).ok()));
+        let holds_all = |folder: &&Path| paths.iter().all(|path| path.starts_with(folder));
+        let common = paths.first().and_then(|first| first.ancestors().find(holds_all));
+        let depth = common.map_or(0, |folder| folder.components().count());
+        Self { started_ms, depth, vault, is_dry_run: false, state: Arc::default() }
+    }
+
+    /// In a dry run it only counts.
+    pub(super) fn with_dry_run(self, is_dry_run: bool) -> Self {
+        Self { is_dry_run, ..self }
+    }
+
+    /// What has been moved so far.
+    #[must_use]
+    pub fn displaced(&self) -> Displaced {
+        let state = self.state.lock();
+        Displaced {
+            files: state.size.files,
+            bytes: state.size.bytes,
+            folders: state.folders.values().cloned().collect(),
+        }
+    }
+
+    /// Moves a file or a folder aside, together with the existing files whose names add one of the `suffixes` to its
+    /// name. Returns its new path.
+    pub(super) fn move_aside(&self, place: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
+        let moved_to = self.preserve(place, suffixes)?;
+        self.sync()?;
+        if !self.is_dry_run {
+            for suffix in [""].iter().chain(suffixes) {
+                let old_name = path_of(place, suffix);
+                if is_same_file(&old_name, &path_of(&moved_to, suffix)) {
+                    fs::remove_file(old_name)?;
+                }
+            }
+        }
+        Ok(moved_to)
+    }
+
+    /// The first half of [`Self::move_aside`]: the files may still have their old names too. The caller must call
+    /// [`Self::sync`] before it replaces those.
+    pub(super) fn preserve(&self, place: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
+        let place = std::path::absolute(place)?;
+        let exists = |suffix: &&str| path_of(&place, suffix).symlink_metadata().is_ok();
+        let members = Vec::from_iter([""].iter().chain(suffixes).copied().filter(exists));
+        let size = members.iter().map(|suffix| TreeSize::of(&path_of(&place, suffix))).sum();
+        let mut state = self.state.lock();
+        let mut result = Err(ErrorKind::NotFound.into());
+        for base in self.bases(&place) {
+            result = self.preserve_in(&mut state, base, &place, &members);
+            let may_work_deeper =
+                [ErrorKind::CrossesDevices, ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
+            if !result.as_ref().is_err_and(|error| may_work_deeper.contains(&error.kind())) {
+                break;
+            }
+        }
+        if result.is_ok() {
+            state.size = state.size + size;
+        }
+        result
+    }
+
+    /// Returns once all that was preserved will outlast a power cut.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let mut state = self.state.lock();
+        let mut syncer = Syncer::default();
+        state.unsynced.iter().try_for_each(|folder| syncer.add_path(folder))?;
+        syncer.sync()?;
+        state.unsynced.clear();
+        Ok(())
+    }
+
+    /// The folders in which the dated folder for `place` may be, the best one first.
+    fn bases<'p>(&self, place: &'p Path) -> Vec<&'p Path> {
+        let Some(parent) = place.parent() else { return Vec::new() };
+        let device = |folder: &Path| stat(folder).map(|it| it.dev()).ok();
+        let own_device = device(parent);
+        let is_suitable = |folder: &&Path| folder.components().count() >= self.depth && device(folder) == own_device;
+        let mut bases = vec![parent];
+        bases.extend(parent.ancestors().skip(1).take_while(is_suitable));
+        bases.reverse();
+        bases
+    }
+
+    fn preserve_in(
+        &self,
+        state: &mut DisplacerState,
+        base: &Path,
+        place: &Path,
+        members: &[&str],
+    ) -> io::Result<PathBuf> {
+        let relative = place.strip_prefix(base).map_err(io::Error::other)?;
+        let folder = match state.folders.get(base) {
+            Some(folder) => folder.clone(),
+            None => self.create_dated_folder(base)?,
+        };
+        let destination = folder.join(relative);
+        if self.is_dry_run {
+            state.folders.insert(base.into(), folder);
+            return Ok(destination);
+        }
+        let result = create_parents(base, &folder, relative).and_then(|()| link_all(place, &destination, members));
+        let parents = destination.ancestors().skip(1).take_while(|parent| parent.starts_with(&folder));
+        if result.is_ok() {
+            state.unsynced.extend(parents.chain([base]).map(PathBuf::from));
+            state.folders.insert(base.into(), folder);
+        } else {
+            for parent in parents {
+                // This fails for a folder that has files.
+                let _ = fs::remove_dir(parent);
+            }
+        }
+        result
+    }
+
+    /// Each restore gets a new folder, so that the file groups of two moments never meet in one.
+    fn create_dated_folder(&self, base: &Path) -> io::Result<PathBuf> {
+        let first_choice = base.join(format!("{NAME_PREFIX}{}", dates::as_name(self.started_ms)));
+        if self.is_dry_run {
+            return Ok(first_choice);
+        }
+        for folder in numbered_names(&first_choice) {
+            match create_folder_like(&folder, base) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+                created => created?,
+            }
+            if let Some(vault) = &self.vault {
+                record::add(vault, &folder);
+            }
+            return Ok(folder);
+        }
+        Err(ErrorKind::AlreadyExists.into())
+    }
+}
+
+/// Whether two paths are hard links to one file.
+pub(super) fn is_same_file(left: &Path, right: &Path) -> bool {
+    let identity = |path: &Path| lstat(path).map(|it| (it.dev(), it.ino())).ok();
+    identity(left).is_some_and(|left| identity(right) == Some(left))
+}
+
+/// `name`, `name.2`, `name.3` and so on.
+fn numbered_names(name: &Path) -> impl Iterator<Item = PathBuf> {
+    let numbered = (2..NAME_ATTEMPTS).map(move |number| path_of(name, &format!(".{number}")));
+    [name.to_path_buf()].into_iter().chain(numbered)
+}
+
+fn create_folder_like(folder: &Path, original: &Path) -> io::Result<()> {
+    files::make_folder(folder, FOLDER_MODE)?;
+    if let Some((user, group)) = fs::metadata(original).ok().and_then(|it| it.owner()) {
+        // Only root can give a folder away. Anybody else keeps it.
+        let _ = set_owner(folder, user, group);
+    }
+    Ok(())
+}
+
+/// Creates the folders that lead from the dated `folder` to the `relative` path.
+fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()> {
+    let mut parent = PathBuf::new();
+    for name in relative.parent().into_iter().flatten() {
+        parent.push(name);
+        let copy = folder.join(&parent);
+        if !copy.symlink_metadata().is_ok_and(|there| there.is_dir()) {
+            create_folder_like(&copy, &base.join(&parent))?;
+        }
+    }
+    Ok(())
+}
+
+/// Links or renames all members to names that are free, or none of them. `members` are suffixes of both paths.
+fn link_all(place: &Path, destination: &Path, members: &[&str]) -> io::Result<PathBuf> {
+    let is_free = |name: &PathBuf| members.iter().all(|suffix| path_of(name, suffix).symlink_metadata().is_err());
+    let destination = numbered_names(destination).find(is_free).ok_or(ErrorKind::AlreadyExists)?;
+    let pairs = Vec::from_iter(members.iter().map(|suffix| (path_of(place, suffix), path_of(&destination, suffix))));
+    for (done, (from, to)) in pairs.iter().enumerate() {
+        let Err(error) = link_or_rename(from, to) else { continue };
+        for (from, to) in &pairs[..done] {
+            if is_same_file(from, to) {
+                fs::remove_file(to)?;
+            } else if from.symlink_metadata().is_err() {
+                fs::rename(to, from)?;
+            }
+        }
+        return Err(error);
+    }
+    Ok(destination)
+}
+
+fn link_or_rename(from: &Path, to: &Path) -> io::Result<()> {
+    if from.symlink_metadata()?.is_file() && fs::hard_link(from, to).is_ok() {
+        if is_same_file(from, to) {
+            return Ok(());
+        }
+        // Some network drives give each name its own inode number, so the link could not be recognised later.
+        fs::remove_file(to)?;
+    }
+    fs::rename(from, to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_in_a_dated_folder_is_overwritten() {
+        let restored = tempfile::tempdir().unwrap();
+        let file = restored.path().join("sub/file");
+        fs::create_dir(restored.path().join("sub")).unwrap();
+        let in_one_second = || Displacer::at(0, None, &[restored.path().into()]);
+        let first = in_one_second();
+        let second = in_one_second();
+        let moved = [(&first, "a"), (&first, "b"), (&second, "c")].map(|(displacer, text)| {
+            fs::write(&file, text).unwrap();
+            displacer.move_aside(&file, &[]).unwrap()
+        });
+        assert_eq!(moved.each_ref().map(|path| fs::read_to_string(path).unwrap()), ["a", "b", "c"]);
+        assert!(!file.exists());
+        let Displaced { files, bytes, folders } = first.displaced();
+        assert_eq!((files, bytes, folders.len()), (2, 2, 1));
+        assert_eq!(folders[0].parent(), Some(restored.path()));
+        assert_eq!(moved[0], folders[0].join("sub/file"));
+        assert!(!moved[2].starts_with(&folders[0]));
+    }
+}

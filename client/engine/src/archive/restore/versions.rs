@@ -1,0 +1,163 @@
+//! Decides whether the vault has a local file's contents, so that a restore may overwrite the file.
+//!
+//! It compares the file with the versions of its path in the live files and the kept snapshots. Any doubt counts as a
+//! no, which costs only disk space.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
+
+use bytes::Bytes;
+use potluck_proto::id::{ChunkId, StripeId};
+use potluck_proto::sync::Mutex;
+
+use crate::archive::local;
+use crate::os::metadata::stat;
+use crate::os::{FileIdentity, mount_table, names};
+use crate::session::{Freshness, Reader, Session};
+use crate::vault::content::References;
+use crate::vault::entry::Kind;
+use crate::vault::pointer::PendingPointer;
+use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
+
+/// Most stripes whose availability is remembered.
+const REMEMBERED_STRIPES: usize = 100_000;
+
+/// The versions that a vault keeps. Nothing is fetched before the first question.
+pub(super) struct StoredVersions<'a> {
+    session: &'a Session,
+    trees: Option<Trees>,
+    availability: StripeAvailability,
+    /// Whether a file system is a mount of a vault, by its device number.
+    vault_mounts: HashMap<u64, bool>,
+}
+
+#[derive(Default)]
+struct Trees {
+    /// The newest comes first.
+    snapshots: Vec<Reader>,
+    live: Option<Reader>,
+}
+
+impl<'a> StoredVersions<'a> {
+    pub(super) fn new(session: &'a Session) -> Self {
+        Self { session, trees: None, availability: StripeAvailability::default(), vault_mounts: HashMap::new() }
+    }
+
+    /// Whether a live file or a kept snapshot has the contents of the regular file at `place`, and the nodes hold that
+    /// version. It looks at the `key` that is being restored, and at the key under which a backup stores `place`.
+    pub(super) async fn have_contents_of(&mut self, key: &Bytes, place: &Path, size: u64) -> bool {
+        if self.trees.is_none() {
+            self.trees = Some(Box::pin(Trees::load(self.session)).await.unwrap_or_default());
+        }
+        // In a mount, the live file is the very file that is about to be replaced.
+        let is_in_mount = self.is_in_vault_mount(place);
+        let Some(trees) = &self.trees else { return false };
+        let keys = BTreeSet::from_iter(backup_key(place).into_iter().chain([key.clone()]));
+        let live = if is_in_mount { None } else { trees.live.as_ref() };
+        let mut compared = HashSet::new();
+        for reader in live.into_iter().chain(&trees.snapshots) {
+            for key in &keys {
+                let Ok(Some(version)) = reader.get(key).await else { continue };
+                if version.kind != Kind::File || version.size != size {
+                    continue;
+                }
+                if !compared.insert(version.content_id(reader.keys())) {
+                    continue;
+                }
+                let Ok(file) = local::open(place) else { return false };
+                if reader.matches(&version, file).await.unwrap_or(false) {
+                    let Ok(stripes) = stripes_needed(reader, key).await else { return false };
+                    return self.availability.has_all(self.session, &stripes).await;
+                }
+            }
+        }
+        false
+    }
+
+    fn is_in_vault_mount(&mut self, place: &Path) -> bool {
+        let Ok(device) = stat(place).map(|file| file.dev()) else { return false };
+        *self.vault_mounts.entry(device).or_insert_with(|| {
+            let Ok(real) = place.canonicalize() else { return false };
+            let is_on_device = |folder: &&Path| stat(folder).is_ok_and(|it| it.dev() == device);
+            real.ancestors().take_while(is_on_device).last().and_then(mount_table::at).is_some_and(|it| it.is_vault)
+        })
+    }
+}
+
+impl Trees {
+    /// Returns `None` if the vault's current state is unknown: an older one may list snapshots that are gone by now.
+    async fn load(session: &Session) -> Option<Self> {
+        if session.has_only_folders() || session.ended().is_some() {
+            return None;
+        }
+        let state = session.state().await.ok()?;
+        if state.freshness != Freshness::Current || state.rollback.is_some() {
+            return None;
+        }
+        let (listed, _) = session.snapshots_that_are_listed(&state).await.ok()?;
+        // A guest could list the right chunk ids without having stored the chunks.
+        let own = listed.iter().rev().filter(|kept| session.owns(kept));
+        let snapshots = own.map(|kept| session.reader(&state.at(&kept.snapshot)).with_catalog()).collect();
+        Some(Self { snapshots, live: Some(session.reader(&state).with_catalog()) })
+    }
+}
+
+/// The key that a backup gives to this local file.
+fn backup_key(place: &Path) -> Option<Bytes> {
+    path::file(names::stored(&place.canonicalize().ok()?)).ok()
+}
+
+/// The stripes without which a file cannot be read: those of its chunks, its chunk lists and the tree nodes above it.
+/// The catalog may have lists and nodes that the cluster has lost, so reading them proves nothing.
+async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId>, VaultError> {
+    let store = RecordingStore { reader, stripes: Mutex::default() };
+    if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {
+        let mut references = References::of(&entry);
+        while let Some((item, _)) = references.next_new(reader, reader.keys(), |_, _| false).await? {
+            store.record(&item.pointer);
+        }
+    }
+    Ok(std::mem::take(&mut *store.stripes.lock()))
+}
+
+/// Records the stripes that a lookup reads. It has no node cache, which would hide them.
+struct RecordingStore<'a> {
+    reader: &'a Reader,
+    stripes: Mutex<BTreeSet<StripeId>>,
+}
+
+impl RecordingStore<'_> {
+    fn record(&self, pointer: &PendingPointer) {
+        // The nodes of a merge in memory are in no stripe.
+        self.stripes.lock().extend(pointer.sealed().ok().map(|sealed| sealed.stripe));
+    }
+}
+
+impl NodeStore for RecordingStore<'_> {
+    async fn load(&self, pointer: &PendingPointer) -> Result<Bytes, VaultError> {
+        self.record(pointer);
+        self.reader.load(pointer).await
+    }
+
+    async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
+        self.reader.clone().store(object).await
+    }
+}
+
+/// For each stripe that was asked about, whether the nodes that are up have enough of its shards.
+#[derive(Default)]
+struct StripeAvailability(HashMap<StripeId, bool>);
+
+impl StripeAvailability {
+    async fn has_all(&mut self, session: &Session, stripes: &BTreeSet<StripeId>) -> bool {
+        if self.0.len() > REMEMBERED_STRIPES {
+            self.0.clear();
+        }
+        let unknown = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.0.contains_key(stripe)));
+        if !unknown.is_empty() {
+            let missing = session.cluster().missing_among_present(&unknown).await.stripes;
+            self.0.extend(unknown.iter().map(|stripe| (*stripe, !missing.contains_key(stripe))));
+        }
+        stripes.iter().all(|stripe| self.0.get(stripe) == Some(&true))
+    }
+}

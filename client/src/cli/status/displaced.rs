@@ -1,0 +1,40 @@
+//! What `potluck status` says about the folders into which restores have moved local files.
+
+use potluck_engine::health::Status;
+use serde::Serialize;
+
+use crate::archive::DisplacedFolder;
+use crate::cli::terminal::table::Table;
+use crate::human;
+use crate::session::VaultFolder;
+
+/// Most folders on the screen. JSON has all.
+const SHOWN: usize = 4;
+
+/// An element of `moved_aside` in JSON.
+#[derive(Serialize)]
+pub(super) struct FolderObject {
+    folder: String,
+    files: u64,
+    bytes: u64,
+}
+
+pub(super) fn objects(vault: &VaultFolder) -> Vec<FolderObject> {
+    let object =
+        |DisplacedFolder { path, files, bytes }| FolderObject { folder: path.to_string_lossy().into(), files, bytes };
+    DisplacedFolder::all(vault).into_iter().map(object).collect()
+}
+
+pub(super) fn add_to(status: &Status, table: &mut Table) {
+    let folders = status.vault.as_ref().map(DisplacedFolder::all).unwrap_or_default();
+    let (older, newest) = folders.split_at(folders.len().saturating_sub(SHOWN));
+    for DisplacedFolder { path, bytes, .. } in newest.iter().rev() {
+        let size = human::size(*bytes);
+        table.fact("moved aside", format!("{size} in {}: take what you need, then delete it", human::path(path)));
+    }
+    if !older.is_empty() {
+        let size = human::size(older.iter().map(|folder| folder.bytes).sum());
+        let count = human::count(older.len() as u64, "older folder");
+        table.fact("", format!("and {size} in {count}: 'potluck status --json' lists all"));
+    }
+}
