@@ -203,6 +203,7 @@ impl Node {
         spawn(counting::run(core.clone(), stopping.clone()).boxed());
         spawn(shares::run(core.clone(), stopping.clone()).boxed());
         spawn(audit::run(core.clone(), stopping.clone()).boxed());
+        spawn(crate::repair::damaged::run(core.clone(), stopping.clone()).boxed());
         spawn(sweeping::run(core.clone(), stopping.clone()).boxed());
         spawn(history::run(core.clone(), stopping.clone()).boxed());
         spawn(vetting::run(core.clone(), stopping.clone()).boxed());

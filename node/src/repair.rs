@@ -5,6 +5,7 @@
 pub mod absence;
 pub mod audit;
 pub(crate) mod challenge;
+pub(crate) mod damaged;
 mod departure;
 mod notify;
 pub(crate) mod poll;

@@ -108,7 +108,7 @@ pub enum StoreError {
     /// There is no such shard.
     #[error("no such shard here")]
     NotFound,
-    /// The bytes on disk are gone or do not match their hash. The shard was set aside and counts as missing.
+    /// The bytes on disk are gone or do not match their hash. The shard counts as missing from now on.
     #[error("the shard on disk is damaged and was set aside: {0}")]
     Corrupt(&'static str),
     /// The disk cannot read the shard, or its record version is unknown. The shard stays on disk, counts as missing and

@@ -128,3 +128,92 @@ case_a_copy_keeps_and_gives_back_what_only_its_earlier_state_has() {
     potluck dump latest "$here/f/photo" | cmp - f/photo
     potluck check --read-data
 }
+
+# spoil N OFFSET: overwrites a sector so many bytes into each shard of node N that has a megabyte or more.
+spoil() {
+    python3 - "$2" "node$1"/store/*.segment <<'END'
+import re, struct, sys
+for name in sys.argv[2:]:
+    with open(name, "r+b") as segment:
+        log = segment.read()
+        for record in re.finditer(b"potrecrd\x02\x00\x01", log):
+            header, tree, payload = struct.unpack_from("<III", log, record.start() + 16)
+            if record.start() % 4096 == 0 and payload >= 1 << 20:
+                segment.seek(record.start() + (196 + header + tree + 4095) // 4096 * 4096 + int(sys.argv[1]))
+                segment.write(b"spoiled!" * 64)
+END
+}
+
+# intact FOLDER: how many of the letters it has. It fails if any of them has wrong bytes.
+intact() {
+    local letter count=0
+    for letter in "$1"/*.odt; do
+        cmp "$letter" "f/letters/${letter##*/}" >&2 || return
+        count=$((count + 1))
+    done
+    echo $count
+}
+
+case_a_bad_sector_without_parity_costs_only_the_files_that_it_touches() {
+    fragile_vault
+    mkdir f/letters
+    for n in $(seq 100); do head -c 32k /dev/urandom >"f/letters/$n.odt"; done
+    potluck backup f/letters
+    stop 2
+    spoil 2 300000
+    potluck node fsck --repair node2 || true
+    start 2
+    answers 9
+
+    ends 3 potluck restore latest --flat --target back --wait 0s
+    says 'left out: .*\.odt'
+    local count lost
+    count=$(intact back)
+    ((count >= 97 && count < 100))
+    ends 3 potluck dump latest "$here/f/letters" --target letters.tar
+    says 'left out: .*\.odt'
+    mkdir unpacked && tar -xf letters.tar -C unpacked
+    same "$(intact "unpacked$here/f/letters")" "$count"
+    ends 6 potluck check --read-data
+    same "$(grep -c '\.odt (in' "$here.said")" $((100 - count))
+    lost=$(diff <(ls back) <(ls f/letters) | awk '$1 == ">" { print $2; exit }' || true)
+    ends 5 potluck cat --snapshot latest "$here/f/letters/$lost" "$here/f/letters/1.odt"
+    says "$lost"
+    grep -qaF "$(head -c 2000 f/letters/1.odt | tr -cd '[:alnum:]')" <(tr -cd '[:alnum:]' <"$here.said")
+
+    # A copy takes what is left, and does not count that as complete later.
+    ends 6 potluck copy copy
+    ends 6 potluck copy copy
+    ends 3 potluck restore latest --from copy --flat --target copied
+    same "$(intact copied)" "$count"
+}
+
+case_a_large_file_that_is_partly_lost_does_not_end_an_archive() {
+    fragile_vault
+    head -c 17M /dev/urandom >f/film
+    potluck backup f
+    spoil 2 300000
+    # No node knows of the damage yet, so the film is half written when it shows.
+    ends 3 potluck dump latest "$here/f" --target first.tar
+    says 'damaged: .*film'
+    tar -xf first.tar
+    grep -q ' to ' ".$here/f/film.DAMAGED.txt"
+    cmp f/a ".$here/f/a"
+    answers 9
+    ends 3 potluck dump latest "$here/f" --target second.tar
+    says 'left out: .*film'
+    ends 0 tar -tf second.tar
+    says f/a
+    never_says film
+}
+
+case_the_folders_of_stopped_nodes_are_read_row_by_row() {
+    vault 3 --scheme 2+1
+    head -c 3M /dev/urandom >f/photo
+    potluck backup f
+    for n in 1 2 3; do
+        stop $n
+        spoil $n $((n * 200000))
+    done
+    potluck dump latest "$here/f/photo" --from node1 --from node2 --from node3 | cmp - f/photo
+}

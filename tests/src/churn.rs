@@ -468,7 +468,7 @@ impl Run {
         let shards: Vec<(usize, ShardKey)> = shards.collect();
         if !shards.is_empty() {
             let (node, key) = shards[self.rng.random_range(0..shards.len())];
-            self.cluster.damage(node, key);
+            self.cluster.damage_one_byte(node, key);
         }
     }
 

@@ -20,6 +20,8 @@ use potluck_node::store::ShardKey;
 use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
+use potluck_node::store::segments::table::Entry;
+use potluck_proto::blocks::{BLOCK_LEN, block_count};
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, InviteToken};
@@ -432,12 +434,26 @@ impl SimCluster {
         &self.slots[number].disk
     }
 
-    /// Changes a byte of a shard on a node's disk. False if it is not there.
+    /// Spoils every block of a shard on a node's disk, so that nothing of it can be salvaged. False if it is not there.
     pub fn damage(&self, number: usize, key: ShardKey) -> bool {
         let entry = self.store(number).with_table(|table| table.entry(&key));
-        entry.is_some_and(|entry| {
-            self.slots[number].disk.damage(&segment_name(entry.place.segment), entry.place.offset + entry.extent() / 2)
-        })
+        entry.is_some_and(|entry| (0..block_count(entry.held.len.into())).all(|row| self.damage_row(number, key, row)))
+    }
+
+    /// Spoils a shard's block in one row. False if the shard is not there.
+    pub fn damage_row(&self, number: usize, key: ShardKey, row: u64) -> bool {
+        self.flip_byte(number, key, |entry| entry.payload_at() + row * BLOCK_LEN as u64)
+    }
+
+    /// Changes the byte in the middle of a shard's record, which is in the headers of a short one. False if the shard
+    /// is not there.
+    pub fn damage_one_byte(&self, number: usize, key: ShardKey) -> bool {
+        self.flip_byte(number, key, |entry| entry.extent() / 2)
+    }
+
+    fn flip_byte(&self, number: usize, key: ShardKey, offset: impl FnOnce(&Entry) -> u64) -> bool {
+        let Some(entry) = self.store(number).with_table(|table| table.entry(&key)) else { return false };
+        self.slots[number].disk.damage(&segment_name(entry.place.segment), entry.place.offset + offset(&entry))
     }
 
     /// All running nodes.

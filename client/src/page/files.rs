@@ -112,7 +112,7 @@ fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Respons
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         let packed = dump::zip(parts, Box::new(Pipe(sender.clone())), &Unobserved).await;
-        if !packed.is_ok_and(|packed| packed.unlisted.why.is_none()) {
+        if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.why.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
         drop(visit);

@@ -94,13 +94,18 @@ pub(super) async fn challenge_by(
     result
 }
 
-/// Asks a holder to re-read a shard that failed. The holder finishes even if the call times out.
-pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) {
-    let Some(peer) = view.peer(&node) else { return };
+/// Asks a holder to re-read a shard. Returns whether it has found the shard intact. The holder finishes even if the
+/// call times out.
+pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    let Some(peer) = view.peer(&node) else { return false };
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
     let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
-    if let Err(error) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
-        tracing::debug!(%error, "a node did not re-read a doubtful shard");
+    match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+        Ok((reply, _)) => matches!(reply, reply::Kind::CheckShard(check) if check.sound),
+        Err(error) => {
+            tracing::debug!(%error, "a node did not re-read a doubtful shard");
+            false
+        }
     }
 }
 

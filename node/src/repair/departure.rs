@@ -132,6 +132,14 @@ pub(super) async fn finish(core: &Arc<Core>) {
     if view.table.record(&view.me).is_some_and(|record| record.left) {
         return;
     }
+    // No other node accepts a damaged shard, so it cannot be handed on.
+    if super::damaged::is_any_needed(core).await {
+        tracing::warn!(
+            "this node cannot leave yet: its damaged shards hold what is left of some files. Bring absent nodes back, \
+             or have the owner save those files and then forget and prune them"
+        );
+        return;
+    }
     match core.blocking(move |core| core.renew_record(Renewal::Left)).await.flatten() {
         Ok(()) if !core.leaving() => {}
         Ok(()) => {

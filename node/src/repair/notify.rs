@@ -54,6 +54,14 @@ pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
     tell(core, &at.view, alerts.into_iter()).await;
 }
 
+/// Tells the other `holders` that this node has rebuilt its damaged shard, so that they can now repair the stripe.
+pub(super) async fn rebuilt_here(core: &Core, view: &View, stripe: StripeId, holders: BTreeSet<NodeId>) {
+    let stripe = Bytes::copy_from_slice(stripe.as_bytes());
+    let moved = wire::Moved { stripe: stripe.clone(), nodes: vec![Bytes::copy_from_slice(view.me.as_bytes())] };
+    let alert = wire::Alert { stripe, moved: vec![moved] };
+    tell(core, view, holders.into_iter().map(|node| (node, alert.clone()))).await;
+}
+
 /// Alerts nodes, a few at a time. After one failure a node is skipped, since each further alert would time out too.
 async fn tell(core: &Core, view: &View, alerts: impl Iterator<Item = (NodeId, wire::Alert)>) {
     let silent = &Mutex::new(BTreeSet::new());

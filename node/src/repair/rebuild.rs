@@ -54,7 +54,7 @@ const POOL_LIMIT: usize = 16 << 20;
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
 /// Timeout for fetching or placing a shard of this size. Repair gives way to the household, so it may be slow.
-fn deadline(bytes: usize) -> Duration {
+pub(super) fn deadline(bytes: usize) -> Duration {
     CALL_DEADLINE + frame_time(bytes) - frame_time(0)
 }
 

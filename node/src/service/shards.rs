@@ -1,6 +1,7 @@
 //! Calls about shards. A shard is verified before it is stored. Reads return it as it is on disk: the reader verifies
-//! every byte anyway, and reports damage.
+//! every byte anyway, and reports damage. A damaged shard counts as missing in all calls but reads.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 use crate::upkeep::sweeping;
 use crate::upkeep::trash;
+use crate::vaults::sweeps::followed::Fate;
 
 /// A shard with so many bytes belongs to an upload that takes the line for a while.
 const LARGE_SHARD: usize = 512 << 10;
@@ -216,7 +218,9 @@ fn check_recipient(core: &Core, caller: &Caller) -> Result<(), wire::Error> {
 
 /// What a prune has left out is there only for its owner to bring back.
 fn is_pruned(core: &Core, stripe: &StripeId) -> bool {
-    core.sweeps.has_condemned(stripe) || core.sweeps.is_waiting(stripe, &core.store.held(stripe))
+    core.sweeps.has_condemned(stripe)
+        || core.sweeps.is_waiting(stripe, &core.store.held(stripe))
+        || core.store.damaged(stripe).iter().any(|held| core.sweeps.fate_of_damaged(stripe, held) != Fate::Needed)
 }
 
 pub(super) async fn get_given(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
@@ -242,45 +246,91 @@ pub(super) async fn have_given(
 /// Reads a shard of the `reader`'s vault, or of any.
 async fn read(core: &Arc<Core>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
-    let (reply, payload) = work(core, move |core| {
-        let held = core.store.held(&stripe);
-        let live_first = |held: &&Held| held.state != ShardState::Live;
-        let wanted = match call.index {
-            Some(index) => held.iter().find(|held| held.index == index as usize),
-            None => held.iter().min_by_key(live_first),
-        };
-        let wanted = wanted.ok_or_else(|| refuse(StoreError::NotFound))?;
-        if foreign(core, &stripe, reader)? {
-            return Err(refuse(StoreError::NotFound));
+    work(core, move |core| match read_held(core, reader, stripe, &call) {
+        Err(error) if matches!(error.code(), Code::NotFound | Code::Corrupt) => {
+            read_damaged(core, reader, stripe, &call).ok_or(error)
         }
-        if reader.is_none() && core.sweeps.has_condemned(&stripe) {
-            return Err(condemned());
-        }
-        let index = wanted.index as u32;
-        if call.header_only {
-            let header = core.store.header(&stripe).map_err(refuse)?.bytes().clone();
-            return Ok((wire::GetShardReply { header, index, ..Default::default() }, Vec::new()));
-        }
-        let end = match call.length {
-            0 => u64::from(wanted.len),
-            length => call.offset.saturating_add(length),
-        };
-        let key = ShardKey { stripe, index: wanted.index };
-        match core.sweeps.read(key, call.offset..end, Check::Reader) {
-            Ok(ShardRead { header, tree, offset, data }) => {
-                let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
-                Ok((wire::GetShardReply { header, index, offset, chaining_values }, vec![data]))
-            }
-            Err(error) => {
-                if error.lost() {
-                    core.found_corrupt(stripe, FoundBy::Read);
-                }
-                Err(refuse(error))
-            }
-        }
+        answer => answer,
     })
-    .await?;
-    Ok(Answer { reply: reply::Kind::GetShard(reply), payload })
+    .await
+}
+
+fn read_held(
+    core: &Core,
+    reader: Option<VaultId>,
+    stripe: StripeId,
+    call: &wire::GetShard,
+) -> Result<Answer, wire::Error> {
+    let held = core.store.held(&stripe);
+    let wanted = wanted_shard(&held, call).ok_or_else(|| refuse(StoreError::NotFound))?;
+    if foreign(core, &stripe, reader)? {
+        return Err(refuse(StoreError::NotFound));
+    }
+    if reader.is_none() && core.sweeps.has_condemned(&stripe) {
+        return Err(condemned());
+    }
+    if call.header_only {
+        return Ok(header_answer(wanted, &core.store.header(&stripe).map_err(refuse)?));
+    }
+    let key = ShardKey { stripe, index: wanted.index };
+    let read = core.sweeps.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
+        if error.lost() {
+            core.found_corrupt(stripe, FoundBy::Read);
+        }
+        refuse(error)
+    })?;
+    Ok(range_answer(wanted, read))
+}
+
+/// Reads from a damaged shard. The reader finds out which of the blocks are intact.
+fn read_damaged(core: &Core, reader: Option<VaultId>, stripe: StripeId, call: &wire::GetShard) -> Option<Answer> {
+    let damaged = visible_damaged(core, &stripe, reader);
+    let wanted = wanted_shard(&damaged, call)?;
+    let key = ShardKey { stripe, index: wanted.index };
+    if call.header_only {
+        return Some(header_answer(wanted, &core.store.header_of_damaged(key)?));
+    }
+    Some(range_answer(wanted, core.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
+}
+
+/// The damaged shards of a stripe that the caller may see: see [`foreign`].
+fn visible_damaged(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Vec<Held> {
+    let mut damaged = core.store.damaged(stripe);
+    if let Some(vault) = asks {
+        damaged.retain(|held| {
+            if held.vault != VaultTag::default() {
+                return held.vault == VaultTag::from(&vault);
+            }
+            let key = ShardKey { stripe: *stripe, index: held.index };
+            core.store.header_of_damaged(key).is_some_and(|header| header.vault == vault)
+        });
+    }
+    damaged
+}
+
+fn wanted_shard<'a>(shards: &'a [Held], call: &wire::GetShard) -> Option<&'a Held> {
+    match call.index {
+        Some(index) => shards.iter().find(|held| held.index == index as usize),
+        None => shards.iter().min_by_key(|held| held.state != ShardState::Live),
+    }
+}
+
+fn wanted_range(shard: &Held, call: &wire::GetShard) -> Range<u64> {
+    match call.length {
+        0 => call.offset..u64::from(shard.len),
+        length => call.offset..call.offset.saturating_add(length),
+    }
+}
+
+fn header_answer(shard: &Held, header: &SignedHeader) -> Answer {
+    let reply = wire::GetShardReply { header: header.bytes().clone(), index: shard.index as u32, ..Default::default() };
+    Answer { reply: reply::Kind::GetShard(reply), payload: Vec::new() }
+}
+
+fn range_answer(shard: &Held, ShardRead { header, tree, offset, data }: ShardRead) -> Answer {
+    let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
+    let reply = wire::GetShardReply { header, index: shard.index as u32, offset, chaining_values };
+    Answer { reply: reply::Kind::GetShard(reply), payload: vec![data] }
 }
 
 pub(super) async fn have(
@@ -328,6 +378,7 @@ async fn holdings(
             Ok(wire::Holding {
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
+                damaged: visible_damaged(core, stripe, asks).iter().map(|held| held.index as u32).collect(),
                 condemned: core.sweeps.has_condemned(stripe),
                 waiting: core.sweeps.is_waiting(stripe, &held),
                 complete: held.iter().any(|held| held.complete),

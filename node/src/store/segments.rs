@@ -4,14 +4,15 @@
 //! is rebuilt at startup ([`recovery`]). Nothing is overwritten: a change of state appends a record, and [`compaction`]
 //! reclaims the space of dead records.
 //!
-//! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, but it stays on
-//! disk and is retried.
+//! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, and is retried.
+//! Both stay on disk until they are replaced, and their intact blocks can still be read (`damaged`).
 
 mod changes;
 pub mod check;
 mod checkpoint;
 mod checkpointing;
 pub mod compaction;
+mod damaged;
 pub mod disk;
 pub mod format;
 pub mod index;
@@ -333,25 +334,25 @@ impl SegmentStore {
         lock(&self.table).entry(key).filter(|entry| !entry.unreadable)
     }
 
-    /// Drops a damaged shard. This is durable only if the tombstone can be written.
+    /// Marks a shard as damaged. This is durable only if the tombstone can be written.
     fn give_up(&self, key: ShardKey, seen: &Entry) {
         let _claim = self.locks.claim(name_of(key));
         self.give_up_claimed(key, seen);
     }
 
     fn give_up_claimed(&self, key: ShardKey, seen: &Entry) {
-        if self.entry(&key).is_none_or(|now| now.place != seen.place) {
-            return;
-        }
+        let Some(entry) = self.entry(&key).filter(|now| now.place == seen.place) else { return };
         self.count_lost(key);
         // The list may be of another segment, and a tombstone would also cover a sound copy that the table lacks.
         if !self.matches_list(seen.place.segment).unwrap_or(false) {
             return lock(&self.table).forget(key, seen.place);
         }
-        let header = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8) };
+        let header = damaged::tombstone(key, &entry.held);
         if let Err(error) = self.log.append(Job::new(&*self.disk, header, &[], &[], &[])) {
             tracing::error!(%error, "a damaged shard could not be recorded: the next start finds it again");
-            lock(&self.table).forget(key, seen.place);
+            let mut table = lock(&self.table);
+            table.forget(key, seen.place);
+            table.keep_damaged(key, entry);
         }
     }
 

@@ -72,7 +72,8 @@ impl Segment {
         let front = self.read_at(0..2 * BLOCK as u64).ok()?;
         let by_record = || Some(RecordHeader::decode(front.get(BLOCK..)?).ok()?.store);
         let store = SegmentHeader::decode(&front).ok().map(|header| header.store).or_else(by_record)?;
-        Some(read_segment(self, store, number).map(|contents| contents.records).unwrap_or_default())
+        let contents = read_segment(self, store, number).unwrap_or_default();
+        Some([contents.records, contents.damaged_shards].concat())
     }
 }
 

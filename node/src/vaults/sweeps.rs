@@ -126,6 +126,17 @@ impl Sweeps {
             || state.followed.get(vault).is_some_and(|it| it.sweep.condemns(stripe, sweep, sweep))
     }
 
+    /// The fate of a damaged shard's stripe, judged without its header, which may be damaged too.
+    pub(crate) fn fate_of_damaged(&self, stripe: &StripeId, held: &Held) -> Fate {
+        let state = self.state.lock();
+        let is_owner = |vault: &VaultId| VaultTag::from(vault) == held.vault;
+        if state.ended.iter().any(is_owner) {
+            return Fate::Condemned;
+        }
+        let followed = state.followed.iter().find(|(vault, _)| is_owner(vault));
+        followed.map_or(Fate::Needed, |(_, followed)| followed.fate(stripe, held.touched))
+    }
+
     /// Reads a local shard. That revives a trashed one, unless a sweep condemns it: then only a hold revives it.
     pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
         let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()

@@ -148,7 +148,7 @@ impl Oracle {
         let key = *Vec::from_iter(sound).choose(rng)?;
         let place = machines.cluster.store(number).with_table(|table| table.entry(&key))?.place;
         self.disks.stripes.get_mut(&key.stripe)?.holdings.get_mut(&(number, key.index))?.rotten = Some(place);
-        machines.cluster.damage(number, key).then_some(())
+        machines.cluster.damage_one_byte(number, key).then_some(())
     }
 
     /// The machines that hold one of the newest stripes.

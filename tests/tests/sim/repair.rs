@@ -1,6 +1,7 @@
 //! Shards on the simulated network: put, lose nodes, repair, read; damage, partitions, return, leaving.
 
 mod alerts;
+mod damaged;
 mod retrial;
 mod sharing;
 
@@ -288,7 +289,7 @@ fn damaged_shards_are_never_data_and_are_repaired() {
         for stripe in writer.put.keys() {
             for number in (0..cluster.len()).filter(|number| number % 5 == 0) {
                 for held in cluster.store(number).held(stripe) {
-                    assert!(cluster.damage(number, ShardKey { stripe: *stripe, index: held.index }));
+                    assert!(cluster.damage_one_byte(number, ShardKey { stripe: *stripe, index: held.index }));
                     damaged += 1;
                 }
             }
@@ -327,7 +328,7 @@ async fn all_damaged(network: sim::Network, seed: u64) {
     let mut damaged = 0;
     for (stripe, number) in writer.put.keys().flat_map(|stripe| [(stripe, 1), (stripe, 2)]) {
         for held in cluster.store(number).held(stripe) {
-            assert!(cluster.damage(number, ShardKey { stripe: *stripe, index: held.index }));
+            assert!(cluster.damage_one_byte(number, ShardKey { stripe: *stripe, index: held.index }));
             damaged += 1;
         }
     }

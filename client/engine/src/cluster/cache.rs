@@ -17,7 +17,7 @@ pub(super) struct Known {
     pub(super) header: Option<SignedHeader>,
     /// Known holders by shard index.
     pub(super) holders: BTreeMap<usize, BTreeSet<NodeId>>,
-    /// Shard indices that came back damaged, each with the sending node.
+    /// Shard indices that came back damaged or were reported so, each with its node. Some blocks may be intact.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
 }
 
@@ -46,6 +46,10 @@ impl Cache {
 
     pub(super) fn header(&self, stripe: &StripeId) -> Option<SignedHeader> {
         self.stripes.lock().get(stripe).and_then(|known| known.header.clone())
+    }
+
+    pub(super) fn damaged(&self, stripe: &StripeId) -> BTreeSet<(usize, NodeId)> {
+        self.stripes.lock().get(stripe).map(|known| known.damaged.clone()).unwrap_or_default()
     }
 
     /// Updates a stripe's entry, creating it if needed.

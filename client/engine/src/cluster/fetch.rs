@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use potluck_proto::blocks::widen;
+use futures_util::future::{BoxFuture, join_all};
+use potluck_proto::blocks::{BLOCK_LEN, widen};
 use potluck_proto::buffers::Pool;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::StripeId;
@@ -41,6 +41,17 @@ pub enum Proof {
     /// By the caller, as it decodes them. On a mismatch it reads again with [`Proof::Now`], which identifies and avoids
     /// the faulty source.
     Later,
+}
+
+/// How far one attempt to read goes in finding holders.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// It searches among the nodes that are up.
+    First,
+    /// It asks all members, also those that have just failed.
+    Second,
+    /// It does not search.
+    KnownHolders,
 }
 
 impl Cluster {
@@ -77,6 +88,47 @@ impl Cluster {
         proof: Proof,
         lead: u64,
     ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+        self.read_range(stripe, range, proof, lead, Attempt::First)
+    }
+
+    /// The same for a stripe in which another read has just failed. That read has found all holders, so this one fails
+    /// quickly if its own rows cannot be decoded either.
+    pub(crate) fn read_after_failure(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        proof: Proof,
+        lead: u64,
+    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+        self.read_range(stripe, range, proof, lead, Attempt::KnownHolders)
+    }
+
+    /// The blocks that can still be decoded of a stripe that has just failed, each with its offset in the data.
+    /// `None` if no node has sent its header. That excludes folders without nodes, whose bytes may be unverified.
+    pub(crate) async fn read_remains(&self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
+        let header = self.cache.header(&stripe)?;
+        let shard_len = u64::from(header.shard_len);
+        let data_len = u64::from(header.data_len);
+        let mut reads = Vec::new();
+        // Row by row, so that the reads of one row share its blocks.
+        for offset in (0..shard_len).step_by(BLOCK_LEN) {
+            let block_len = (shard_len - offset).min(BLOCK_LEN as u64);
+            for start in (offset..data_len).step_by(header.shard_len as usize) {
+                let read = self.read_after_failure(stripe, start..data_len.min(start + block_len), Proof::Now, 0);
+                reads.push(async move { Some((start, read.await.ok()?.join())) });
+            }
+        }
+        Some((header, join_all(reads).await.into_iter().flatten().collect()))
+    }
+
+    fn read_range(
+        &self,
+        stripe: StripeId,
+        range: Range<u64>,
+        proof: Proof,
+        lead: u64,
+        attempt: Attempt,
+    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
         Box::pin(async move {
             if range.is_empty() {
                 return Ok(StripeBytes::default());
@@ -87,16 +139,20 @@ impl Cluster {
             }
             // Only in a small stripe is the first block of any shard likely to help.
             let wanted = if range.end <= SHORT_READ { Wanted::FirstBlock } else { Wanted::Header };
-            let header = self.find_header(stripe, wanted).await?;
+            let header = match attempt {
+                Attempt::KnownHolders => self.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?,
+                Attempt::First | Attempt::Second => self.find_header(stripe, wanted).await?,
+            };
             let data_len = u64::from(header.data_len);
             if range.end > data_len {
                 return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
             }
-            let mut gathered = self.gather(ticket, &header, range.clone(), false).await;
-            if matches!(gathered, Err(ReadError::Unreadable { .. })) && self.tries_twice() {
+            let mut gathered = self.gather(ticket, &header, range.clone(), attempt).await;
+            if matches!(gathered, Err(ReadError::Unreadable { .. })) && attempt == Attempt::First && self.tries_twice()
+            {
                 tokio::time::sleep(self.calls.jitter(PAUSE)).await;
                 self.try_refresh().await;
-                gathered = self.gather(ticket, &header, range.clone(), true).await;
+                gathered = self.gather(ticket, &header, range.clone(), Attempt::Second).await;
             }
             let segments = gathered?;
             let is_coded = segments.iter().any(|segment| matches!(segment, Segment::Coded { .. }));
@@ -118,14 +174,20 @@ impl Cluster {
     /// wrong: a writer with faulty memory may have signed wrong parity beside sound data.
     pub(crate) async fn read_without_parity(&self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
         let header = self.cache.header(&stripe)?;
-        let holders = self.search(&header, Circle::Up).concat().await;
+        let mut holders = self.search(&header, Circle::Up).concat().await;
+        let damaged = self.cache.damaged(&stripe);
+        holders.sort_by_key(|holder| damaged.contains(holder));
         let mut pieces = Vec::new();
         for (index, part) in StripeLayout::of(&header).parts(&range) {
             let (_, node) = *holders.iter().find(|(held, _)| *held == index)?;
             let range = widen(part.start, part.end - part.start, header.shard_len.into());
             let within = (part.start - range.start) as usize..(part.end - range.start) as usize;
             let request = ShardRequest { stripe, index, node, range, expected: Duration::ZERO };
-            pieces.push(self.fetch_shard(&header, &request).await.ok()?.slice(within));
+            let answer = self.fetch_shard(&header, &request).await.ok()?;
+            if !answer.damaged_rows.is_empty() {
+                return None;
+            }
+            pieces.push(answer.bytes.slice(within));
         }
         Some(StripeBytes(pieces))
     }

@@ -70,14 +70,17 @@ impl Cluster {
         if let Some(header) = self.probe_all(stripe, wanted, false).await {
             return Ok(header);
         }
-        let not_found = || ReadError::NotFound { stripe, asked: self.members().view().holders().len() };
         if !self.tries_twice() {
-            return Err(not_found());
+            return Err(self.not_found(stripe));
         }
         // Retry with a fresh member table, since nodes come and go.
         tokio::time::sleep(self.calls.jitter(PAUSE)).await;
         self.try_refresh().await;
-        self.probe_all(stripe, wanted, true).await.ok_or_else(not_found)
+        self.probe_all(stripe, wanted, true).await.ok_or_else(|| self.not_found(stripe))
+    }
+
+    pub(super) fn not_found(&self, stripe: StripeId) -> ReadError {
+        ReadError::NotFound { stripe, asked: self.members().view().holders().len() }
     }
 
     /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.
@@ -141,13 +144,13 @@ impl Cluster {
         }
         let index = reply.index as usize;
         let range = widen(0, 1, u64::from(header.shard_len));
-        match verify::check(&header, index, &range, &reply, &payload) {
-            Ok(()) => {
+        match verify::damaged_rows(&header, index, &range, &reply, &payload) {
+            Ok(damaged) if damaged.is_empty() => {
                 self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
                 self.scheduler.keep_first_block(&header, index, payload);
             }
-            Err(error) => {
-                tracing::warn!(node = %node.short(), %error, "a node sent a damaged block");
+            Ok(_) | Err(_) => {
+                tracing::warn!(stripe = %stripe.short(), node = %node.short(), "a node sent a damaged block");
                 self.report_damage(node, stripe, index);
             }
         }

@@ -3,6 +3,8 @@
 //! Reads of one stripe share its [rows](rows), so neighbouring files make whole columns, for which any k shards will
 //! do. A row that was only partly read is kept for a while, so no block crosses a line twice. After each event the
 //! [plan](planning) is made anew, and a node gets a request only when its line is about to fall idle.
+//!
+//! A damaged block rules its holder out for that row only, so a read fails only if one of its rows has too few blocks.
 
 mod choice;
 mod holders;
@@ -50,6 +52,8 @@ pub(super) struct WantedRange {
     pub(super) layout: StripeLayout,
     /// Bytes of the stripe's data; not empty.
     pub(super) range: Range<u64>,
+    /// Whether the read may search for more holders than were suggested.
+    pub(super) may_search: bool,
 }
 
 /// What the transport knows about a node.
@@ -89,6 +93,14 @@ impl ShardRequest {
     }
 }
 
+/// The bytes that a request has brought.
+#[derive(Debug)]
+pub(super) struct ShardAnswer {
+    pub(super) bytes: Bytes,
+    /// The rows whose blocks in `bytes` are wrong, in order. All other blocks are verified.
+    pub(super) damaged_rows: Vec<u64>,
+}
+
 /// A read has no node left to ask.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TooFewShards {
@@ -110,6 +122,7 @@ struct PendingRead {
     stripe: StripeId,
     /// Ranges of data shards, in order.
     parts: Vec<(usize, Range<u64>)>,
+    may_search: bool,
 }
 
 #[derive(Debug)]
@@ -147,6 +160,29 @@ impl OpenStripe {
             }
         }
         segments
+    }
+
+    /// Puts each run of intact blocks into its rows, and notes the damaged blocks.
+    fn take_in(&mut self, request: &ShardRequest, answer: &ShardAnswer) {
+        let ShardRequest { index, node, ref range, .. } = *request;
+        let Range { start: mut first, end } = rows_of(range);
+        for run_end in answer.damaged_rows.iter().copied().chain([end]) {
+            if first < run_end {
+                let span = self.layout.span(&(first..run_end));
+                let bytes = answer.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
+                let piece = ShardPiece { index, start: span.start, bytes, is_detached: false };
+                for (_, row) in self.rows.range_mut(first..run_end) {
+                    row.put(piece.clone(), self.layout.scheme.k());
+                }
+            }
+            first = run_end + 1;
+        }
+        for number in &answer.damaged_rows {
+            self.holders.add_damaged(index, node);
+            if let Some(row) = self.rows.get_mut(number) {
+                row.damaged.insert((index, node));
+            }
+        }
     }
 
     fn stop_counting_on(&mut self, request: &ShardRequest) {
@@ -211,7 +247,11 @@ impl ReadSchedule {
 
     /// Adds a read. Returns its result if that is here already. Otherwise [`Self::suggest`] comes next.
     pub(super) fn add(&mut self, ticket: Ticket, wanted: &WantedRange) -> Option<Vec<Segment>> {
-        let read = PendingRead { stripe: wanted.stripe, parts: wanted.layout.parts(&wanted.range) };
+        let read = PendingRead {
+            stripe: wanted.stripe,
+            parts: wanted.layout.parts(&wanted.range),
+            may_search: wanted.may_search,
+        };
         let stripe = self.stripes.entry(wanted.stripe).or_insert_with(|| OpenStripe {
             layout: wanted.layout,
             holders: Holders::default(),
@@ -237,6 +277,14 @@ impl ReadSchedule {
         let Some(stripe) = self.stripes.get_mut(stripe) else { return };
         for (index, node) in holders.into_iter().filter(|(index, _)| *index < stripe.layout.scheme.n()) {
             stripe.holders.add(index, node);
+        }
+    }
+
+    /// The same for holders of damaged shards, which are asked only if the others are too few.
+    pub(super) fn suggest_damaged(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
+        let Some(stripe) = self.stripes.get_mut(stripe) else { return };
+        for (index, node) in holders {
+            stripe.holders.add_damaged(index, node);
         }
     }
 
@@ -268,16 +316,13 @@ impl ReadSchedule {
         self.lines.get(node).copied().unwrap_or_default().delivers_in(ROW_LEN, now)
     }
 
-    /// Takes in the verified bytes of a request, or its failure.
-    pub(super) fn answered(&mut self, call: CallId, answer: Result<Bytes, Failure>, now: Duration) {
+    /// Takes in the answer to a request, or its failure.
+    pub(super) fn answered(&mut self, call: CallId, answer: Result<ShardAnswer, Failure>, now: Duration) {
         let Some(request) = self.end_request(call, answer.is_ok(), now) else { return };
         let Some(stripe) = self.stripes.get_mut(&request.stripe) else { return };
         match answer {
-            Ok(bytes) => {
-                let piece = ShardPiece { index: request.index, start: request.range.start, bytes, is_detached: false };
-                for (_, row) in stripe.rows.range_mut(rows_of(&request.range)) {
-                    row.put(piece.clone(), stripe.layout.scheme.k());
-                }
+            Ok(answer) => {
+                stripe.take_in(&request, &answer);
                 self.finish_reads(request.stripe);
             }
             Err(Failure::Refused) => stripe.holders.refused(request.index, request.node),
@@ -331,6 +376,8 @@ impl ReadSchedule {
                 let has_unread_data = !stripe.is_local && row.served < stripe.layout.data_in(number);
                 if row.here != 0 && (bytes <= SHORT_READ || has_unread_data) {
                     row.coming = 0;
+                    // Repair may have replaced those blocks before the next read.
+                    row.damaged.clear();
                     let cost = row.detach(&stripe.layout.span(&(number..number + 1))) + ROW_OVERHEAD;
                     self.spare.insert((read.stripe, number), row, cost);
                 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use potluck_proto::blocks::BlockTree;
+use potluck_proto::blocks::{BLOCK_LEN, BlockTree};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire;
 
@@ -12,20 +12,22 @@ use potluck_proto::wire;
 #[error("{0}")]
 pub(super) struct Mismatch(String);
 
-/// Checks that `payload` is bytes `range` (whole blocks) of shard `index`.
-pub(super) fn check(
+/// Checks that `payload` is bytes `range` (whole blocks) of shard `index`. Returns the rows whose blocks are wrong, in
+/// order, or an error if none of the blocks can be verified.
+pub(super) fn damaged_rows(
     header: &SignedHeader,
     index: usize,
     range: &Range<u64>,
     reply: &wire::GetShardReply,
     payload: &Bytes,
-) -> Result<(), Mismatch> {
+) -> Result<Vec<u64>, Mismatch> {
     check_answer(index, range, reply, payload)?;
     let root = header.shards.get(index).ok_or_else(|| Mismatch(format!("no shard {index} in the stripe")))?;
     let tree = BlockTree::from_bytes(&reply.chaining_values, u64::from(header.shard_len));
     let tree = tree.map_err(|error| Mismatch(error.to_string()))?;
     tree.verify(root).map_err(|error| Mismatch(error.to_string()))?;
-    tree.check_range(reply.offset, payload).map_err(|error| Mismatch(error.to_string()))
+    let blocks = (range.start / BLOCK_LEN as u64..).zip(payload.chunks(BLOCK_LEN));
+    Ok(blocks.filter(|(row, block)| tree.check_block(*row, block).is_err()).map(|(row, _)| row).collect())
 }
 
 /// Checks that an answer is about bytes `range` of shard `index`.

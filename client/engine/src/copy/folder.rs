@@ -22,6 +22,8 @@ const TITLE: &str = "potluck copy";
 const VERSION: u16 = 1;
 pub(crate) const BLOCKS: &str = "blocks";
 const STATES: &str = "states";
+/// The extension of the empty file that marks a stripe's file as partial.
+const PARTIAL: &str = "partial";
 const LOCK: &str = "lock";
 const DISK_ID: &str = "potluck-copy.id";
 
@@ -187,22 +189,67 @@ impl CopyFolder {
         self.path.join(BLOCKS).join(format!("{:02x}", stripe.0[0])).join(stripe.to_string())
     }
 
+    pub(super) fn partial_mark(&self, stripe: &StripeId) -> PathBuf {
+        self.file_of(stripe).with_extension(PARTIAL)
+    }
+
     /// The stripes that it has a file for.
     pub(crate) fn stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
+        self.list(Self::file_of)
+    }
+
+    /// The stripes whose files lack some blocks, because the cluster had lost those.
+    pub(crate) fn partial_stripes(&self) -> Result<BTreeSet<StripeId>, CopyError> {
+        self.list(Self::partial_mark)
+    }
+
+    fn list(&self, path_of: fn(&Self, &StripeId) -> PathBuf) -> Result<BTreeSet<StripeId>, CopyError> {
         let mut all = BTreeSet::new();
         for folder in self.block_folders()? {
-            let stripe = |name: String| name.parse().ok().filter(|id| self.file_of(id) == folder.join(&name));
-            all.extend(names(&folder)?.into_iter().filter_map(stripe));
+            for name in names(&folder)? {
+                let stripe = name.split('.').next().and_then(|stem| stem.parse().ok());
+                all.extend(stripe.filter(|stripe| path_of(self, stripe) == folder.join(&name)));
+            }
         }
         Ok(all)
     }
 
     /// Stores a stripe durably. Its data shards are these `parts`, one after the other.
     pub(crate) fn store(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
+        self.write(header, parts)?;
+        self.unmark(&header.id())
+    }
+
+    /// Stores what is left of a lost stripe: verified `blocks`, each with its offset in the data. The rest stays as an
+    /// earlier file has it, or else is zeros.
+    pub(crate) fn store_partial(&self, header: &SignedHeader, blocks: &[(u64, Bytes)]) -> Result<(), CopyError> {
+        let file = self.file_of(&header.id());
+        let mut data = match fs::read(&file) {
+            Ok(bytes) => bytes.get(size_of::<u32>() + header.bytes().len()..).unwrap_or_default().to_vec(),
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            // Its readable parts may be the only ones, so it is not replaced.
+            Err(_) => return Ok(()),
+        };
+        data.resize(header.scheme.k() * header.shard_len as usize, 0);
+        for (offset, block) in blocks {
+            data[*offset as usize..][..block.len()].copy_from_slice(block);
+        }
+        make(&file.with_file_name(""))?;
+        durable::publish(&self.partial_mark(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
+        self.write(header, &[data.into()])
+    }
+
+    fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
         let (file, length) = (self.file_of(&header.id()), (header.bytes().len() as u32).to_le_bytes());
         make(&file.with_file_name(""))?;
         let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
         durable::publish(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
+    }
+
+    /// Removes a stripe's mark as partial, if it has one.
+    fn unmark(&self, stripe: &StripeId) -> Result<(), CopyError> {
+        let mark = self.partial_mark(stripe);
+        if mark.exists() { remove(&mark) } else { Ok(()) }
     }
 
     /// A stripe's file, its header, and where its first shard begins.
@@ -285,7 +332,7 @@ impl CopyFolder {
         self.times()?.range(..first.time_ms).try_for_each(|time_ms| remove(&self.file_at(*time_ms)))?;
         sync(&self.path.join(STATES))?;
         let expired = last.unneeded_by(first.time_ms, unneeded);
-        expired.iter().try_for_each(|stripe| remove(&self.file_of(stripe))).map(|()| expired)
+        expired.iter().try_for_each(|stripe| self.discard(stripe)).map(|()| expired)
     }
 
     /// How many of the `wanted` bytes would not fit even without these stripes.
@@ -301,6 +348,7 @@ impl CopyFolder {
 
     /// Deletes a stripe, even if the last state needs it.
     pub(crate) fn discard(&self, stripe: &StripeId) -> Result<(), CopyError> {
-        remove(&self.file_of(stripe))
+        remove(&self.file_of(stripe))?;
+        self.unmark(stripe)
     }
 }

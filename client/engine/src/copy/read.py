@@ -478,7 +478,8 @@ class Sources:
         """Tells whether so many bytes of a stripe seem to be there, without reading them."""
         for copy in self.copies:
             with suppress(OSError):
-                if (copy / "blocks" / name.hex()[:2] / name.hex()).stat().st_size > length:
+                path = copy / "blocks" / name.hex()[:2] / name.hex()
+                if path.stat().st_size > length and not path.with_suffix(".partial").exists():
                     return True
         with suppress(Unreadable):
             return len({place.shard for place in self.places.get(name, [])}) >= self.stripe(name).k

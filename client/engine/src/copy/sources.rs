@@ -1,6 +1,7 @@
 //! Reads stripes from copies and from the segments of stopped nodes. All calls that touch a stripe block.
 //!
-//! Both are files with shards in them. A shard that is missing or damaged is rebuilt from any k others.
+//! Both are files with shards in them. A shard that is missing or damaged is rebuilt from any k others, row by
+//! row if need be.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -9,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
+use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen};
 use potluck_proto::buffers::Pool;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::codec::Codec;
@@ -31,13 +33,14 @@ const POOL_LIMIT: usize = 32 << 20;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
-/// The shards that a read may use.
-#[derive(Debug, Clone, Copy)]
+/// The blocks that a read may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Those with the right hash. Each is read whole once.
+    /// Those with the right hash. Their shard is read whole once.
     Verified,
     /// All but those that are known to be damaged.
     Unrefuted,
+    /// Also those that cannot be verified, where nothing else gives the row.
     Any,
 }
 
@@ -53,8 +56,31 @@ struct Shard {
     index: usize,
     file: Arc<Path>,
     start: u64,
-    /// Whether its hash is right, once that was asked.
-    is_sound: OnceLock<bool>,
+    /// Where its chaining values begin. A copy has none.
+    tree: Option<u64>,
+    /// The rows in which its block cannot be verified, once that was asked.
+    damaged_rows: OnceLock<BTreeSet<u64>>,
+}
+
+impl Shard {
+    fn read(&self, range: &Range<u64>) -> Option<Bytes> {
+        read(&self.file, self.start + range.start..self.start + range.end)
+    }
+
+    fn find_damaged_rows(&self, header: &SignedHeader) -> BTreeSet<u64> {
+        let len = u64::from(header.shard_len);
+        let root = header.shards[self.index];
+        if self.read(&(0..len)).is_some_and(|bytes| Digest::of(&bytes) == root) {
+            return BTreeSet::new();
+        }
+        let tree = self.tree.and_then(|at| read(&self.file, at..at + block_count(len) * VALUE_LEN as u64));
+        let tree = tree.and_then(|bytes| BlockTree::from_bytes(&bytes, len).ok()).filter(|tree| tree.root() == root);
+        let is_intact = |row: u64| {
+            let Some(tree) = &tree else { return false };
+            self.read(&widen(row * BLOCK_LEN as u64, 1, len)).is_some_and(|block| tree.check_block(row, &block).is_ok())
+        };
+        (0..block_count(len)).filter(|row| !is_intact(*row)).collect()
+    }
 }
 
 struct Stripe {
@@ -84,16 +110,33 @@ fn read(file: &Path, range: Range<u64>) -> Option<Bytes> {
 impl Stripe {
     /// A range of a shard, from the first place that has it.
     fn part(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
-        self.shards.iter().filter(|shard| shard.index == index).find_map(|Shard { file, start, is_sound, .. }| {
-            let whole = || read(file, *start..start + u64::from(self.header.shard_len));
-            let verify = || whole().is_some_and(|bytes| Digest::of(&bytes) == self.header.shards[index]);
-            let is_usable = match trust {
-                Trust::Verified => *is_sound.get_or_init(verify),
-                Trust::Unrefuted => is_sound.get() != Some(&false),
-                Trust::Any => true,
+        let rows = range.start / BLOCK_LEN as u64..range.end.div_ceil(BLOCK_LEN as u64);
+        self.shards.iter().filter(|shard| shard.index == index).find_map(|shard| {
+            let damaged = match trust {
+                Trust::Verified => Some(shard.damaged_rows.get_or_init(|| shard.find_damaged_rows(&self.header))),
+                Trust::Unrefuted => shard.damaged_rows.get(),
+                Trust::Any => None,
             };
-            is_usable.then(|| read(file, start + range.start..start + range.end))?
+            let is_usable = damaged.is_none_or(|damaged| damaged.range(rows.clone()).next().is_none());
+            is_usable.then(|| shard.read(range))?
         })
+    }
+
+    /// A range of a data shard, as it is or rebuilt from k others.
+    fn decoded(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
+        self.part(index, range, trust).or_else(|| self.rebuilt(index, range, trust))
+    }
+
+    /// The same for a range whose rows need different shards.
+    fn decoded_by_rows(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
+        let mut parts = Vec::new();
+        let mut at = range.start;
+        while at < range.end {
+            let row = at..range.end.min((at + 1).next_multiple_of(BLOCK_LEN as u64));
+            parts.push(self.decoded(index, &row, Trust::Verified).or_else(|| self.decoded(index, &row, trust))?);
+            at = row.end;
+        }
+        Some(parts)
     }
 
     fn rebuilt(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
@@ -175,7 +218,8 @@ impl Sources {
     /// Whether the folders seem to have a stripe of which so many bytes are needed. It goes by the length of a copy's
     /// file, because opening each would take a spinning disk minutes.
     pub(crate) fn has(&self, stripe: &StripeId, bytes: u64) -> bool {
-        self.copies.iter().any(|copy| copy.file_of(stripe).metadata().is_ok_and(|file| file.len() > bytes))
+        let is_long_enough = |copy: &CopyFolder| copy.file_of(stripe).metadata().is_ok_and(|file| file.len() > bytes);
+        self.copies.iter().any(|copy| is_long_enough(copy) && !copy.partial_mark(stripe).exists())
             || self.shards(stripe).is_some_and(|(header, shards)| shards.len() >= header.scheme.k())
     }
 
@@ -196,19 +240,19 @@ impl Sources {
             return Some(stripe.clone());
         }
         let (mut found, mut shards) = (None, Vec::new());
-        let mut add = |index, file: &Arc<Path>, start| {
-            shards.push(Shard { index, file: file.clone(), start, is_sound: OnceLock::new() });
+        let mut add = |index, file: &Arc<Path>, start, tree| {
+            shards.push(Shard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
         };
         for copy in &self.copies {
             let Ok((_, header, start)) = copy.front(id) else { continue };
             let (file, len) = (Arc::from(copy.file_of(id)), u64::from(header.shard_len));
-            (0..header.scheme.k()).for_each(|index| add(index, &file, start + index as u64 * len));
+            (0..header.scheme.k()).for_each(|index| add(index, &file, start + index as u64 * len, None));
             found = Some(header);
         }
         for Piece { file, header, start, index } in self.pieces.get(id).into_iter().flatten() {
             let decode = |bytes: Bytes| SignedHeader::decode_known(Bytes::copy_from_slice(&bytes), id).ok();
             found = found.or_else(|| decode(read(file, header.clone())?));
-            add(usize::from(*index), file, *start);
+            add(usize::from(*index), file, *start, Some(header.end));
         }
         let stripe = Arc::new(Stripe { header: found?, shards });
         self.known.lock().insert(*id, stripe.clone(), 1);
@@ -235,7 +279,12 @@ impl Sources {
         while at < range.end {
             let (index, offset) = stripe.header.locate(at);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);
-            parts.push(stripe.part(index, &part, trust).or_else(|| stripe.rebuilt(index, &part, trust))?);
+            // Unverified blocks are the last resort, so each row has to try without them first.
+            let whole = if trust == Trust::Any { None } else { stripe.decoded(index, &part, trust) };
+            match whole {
+                Some(bytes) => parts.push(bytes),
+                None => parts.extend(stripe.decoded_by_rows(index, &part, trust)?),
+            }
             at += part.end - part.start;
         }
         Some(parts)

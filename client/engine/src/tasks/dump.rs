@@ -1,24 +1,39 @@
 //! Writes a file of a snapshot unchanged, or a folder as an archive, to any stream.
+//!
+//! A lost file is left out of an archive, so it must be known to be readable before its header is written. A small file
+//! is held in memory until then. A large one is read twice, but only if there is a sign of loss. If it fails without
+//! such a sign, zeros stand in for its lost bytes, and a note beside it in the archive says where.
 
+mod contents;
 mod formats;
 mod zip_names;
 
-use std::io::{self, BufWriter, Read, Write};
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::io::{BufWriter, Read, Write};
+use std::path::Path;
 
-use bytes::{Buf, Bytes};
-use tokio::runtime::Handle;
+use bytes::Bytes;
 
+use self::contents::Contents;
 use self::formats::{Archive, Out, Tar, Thing, Zip};
 use super::lookup::link_target;
 use super::{Notice, Observer, TaskError};
-use crate::archive::{Event, Unlisted};
-use crate::session::{FileStream, Reader, SessionError};
+use crate::archive::{Event, FileError, Unlisted};
+use crate::os::NameBytes;
+use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
 /// Most bytes and files fetched in one batch.
 const TOGETHER: (u64, usize) = (1 << 30, 8192);
+
+/// A file of up to so many bytes is read whole before it is packed.
+const HELD_BYTES: u64 = 16 << 20;
+
+/// Ends the name of the note on a file that was packed with zeros in place of lost bytes.
+const DAMAGE_NOTE: &str = ".DAMAGED.txt";
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,11 +46,13 @@ pub enum ArchiveFormat {
 }
 
 /// What a dump lacks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Dumped {
     /// Entries that the format cannot hold.
     pub left_out: u64,
+    /// Files that cannot be read. Each was reported as [`Event::LeftOut`] or [`Notice::PackedWithZeros`].
+    pub lost: u64,
     /// The parts of the folder that cannot be listed.
     pub unlisted: Unlisted,
 }
@@ -48,7 +65,7 @@ pub async fn dump(
     to: Box<dyn Write + Send>,
     observer: &dyn Observer,
 ) -> Result<Dumped, TaskError> {
-    let mut pack = Pack { reader, observer, left_out: 0, unlisted: Unlisted::default() };
+    let mut pack = Pack { reader, observer, dumped: Dumped::default(), lost_files: HashSet::new() };
     let out = BufWriter::with_capacity(1 << 20, to);
     let mut out = match (entry.kind, format) {
         (Kind::Dir, ArchiveFormat::Tar) => pack.archive(key, Tar::new(out)).await?,
@@ -56,7 +73,7 @@ pub async fn dump(
         _ => pack.file(entry, out).await?,
     };
     tokio::task::block_in_place(|| out.flush())?;
-    Ok(Dumped { left_out: pack.left_out, unlisted: pack.unlisted })
+    Ok(pack.dumped)
 }
 
 /// Packs files and folders, each of its own snapshot, into one zip. It leaves out the folders above them all, and
@@ -72,23 +89,24 @@ pub async fn zip(
     while !parts.iter().all(|(_, key)| key.starts_with(above)) {
         above = path::parent(above);
     }
-    let (mut archive, mut left_out, mut unlisted) =
-        (Zip::new(BufWriter::with_capacity(1 << 20, to)), 0, Unlisted::default());
+    let mut archive = Zip::new(BufWriter::with_capacity(1 << 20, to));
+    let mut dumped = Dumped::default();
     for (reader, key) in &parts {
-        let mut pack = Pack { reader, observer, left_out, unlisted };
+        let mut pack = Pack { reader, observer, dumped, lost_files: HashSet::new() };
         pack.add(key.clone(), above.len(), &mut archive).await?;
-        (left_out, unlisted) = (pack.left_out, pack.unlisted);
+        dumped = pack.dumped;
     }
     tokio::task::block_in_place(|| archive.finish()?.flush())?;
-    Ok(Dumped { left_out, unlisted })
+    Ok(dumped)
 }
 
 /// The state of a running dump.
 struct Pack<'a> {
     reader: &'a Reader,
     observer: &'a dyn Observer,
-    left_out: u64,
-    unlisted: Unlisted,
+    dumped: Dumped,
+    /// The keys of the lost files that may have hard links.
+    lost_files: HashSet<Bytes>,
 }
 
 impl Pack<'_> {
@@ -113,19 +131,25 @@ impl Pack<'_> {
         let is_folder = top.is_empty() || top.ends_with(b"/");
         let (mut scan, mut batch, mut bytes) = (self.reader.scan(top.clone()), Vec::new(), 0);
         loop {
-            let next = self.unlisted.entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
+            let next = self.dumped.unlisted.entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
             let ended = next.is_none();
             if let Some((key, entry)) = next.filter(|(key, _)| !key.is_empty()) {
                 let attributes =
                     Attributes::of(&entry).map_err(|why| TaskError::Attributes(key.clone(), why.to_string()))?;
-                let target = link_target(self.reader, &entry).await?;
+                let target = match link_target(self.reader, &entry).await {
+                    Ok(target) => target,
+                    Err(why) => {
+                        self.leave_out(&key.slice(cut..), contents::loss(why)?);
+                        continue;
+                    }
+                };
                 let link = target.or_else(|| archive.first_name(&key, &entry, &attributes));
                 let thing = Thing { key: key.slice(cut..), entry, attributes, link };
                 bytes += thing.bytes();
                 batch.push(thing);
             }
             if ended || bytes >= TOGETHER.0 || batch.len() >= TOGETHER.1 {
-                self.write(archive, std::mem::take(&mut batch))?;
+                self.write(archive, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
             if ended {
@@ -134,47 +158,88 @@ impl Pack<'_> {
         }
     }
 
-    fn write(&mut self, archive: &mut impl Archive, batch: Vec<Thing>) -> Result<(), TaskError> {
-        let files = batch.iter().filter(|thing| thing.bytes() > 0).map(|thing| thing.entry.clone());
-        let mut content = Bodies { stream: self.reader.stream_all(files), rest: Bytes::new(), error: None };
+    async fn write(&mut self, archive: &mut impl Archive, batch: Vec<Thing>) -> Result<(), TaskError> {
+        let files = || batch.iter().filter(|thing| thing.bytes() > 0).map(|thing| thing.entry.clone());
+        let may_have_lost = self.reader.may_have_lost(files().filter(|file| file.size > HELD_BYTES).collect()).await;
+        let mut contents = Contents::new(self.reader.stream_all(files()));
         for thing in batch {
-            let mut body = (&mut content).take(thing.bytes());
-            let added = tokio::task::block_in_place(|| archive.add(&thing, &mut body));
-            match (added, content.error.take()) {
-                (Ok(true), _) => self.observer.report(Event::Advanced(thing.bytes())),
-                (Ok(false), _) => {
-                    self.left_out += 1;
-                    self.observer.notice(Notice::NotPackable(&thing.key));
+            let cut = |error| TaskError::ArchiveCut(thing.key.clone(), error);
+            contents.begin_file(thing.bytes()).await.map_err(cut)?;
+            let loss = if self.is_link_to_lost_file(&thing) {
+                self.first_loss(&thing).await.map_err(cut)?
+            } else if thing.bytes() <= HELD_BYTES {
+                contents.hold_file().await.map_err(cut)?
+            } else if may_have_lost || self.dumped.lost > 0 {
+                self.first_loss(&thing).await.map_err(cut)?
+            } else {
+                None
+            };
+            match loss {
+                Some(why) => {
+                    self.leave_out(&thing.key, why);
+                    self.observer.report(Event::Advanced(thing.bytes()));
+                    self.note_lost(&thing);
                 }
-                (Err(_), Some(error)) => return Err(TaskError::ArchiveCut(thing.key, error)),
-                (Err(error), None) => return Err(TaskError::ArchiveUnwritten(error)),
+                None if self.is_link_to_lost_file(&thing) => {
+                    // The nodes that have it are back, but the first name is not in the archive.
+                    let thing = Thing { link: None, ..thing };
+                    let mut alone = Contents::new(self.reader.stream_all([thing.entry.clone()]));
+                    alone.begin_file(thing.bytes()).await?;
+                    self.pack(archive, thing, &mut alone)?;
+                }
+                None => self.pack(archive, thing, &mut contents)?,
             }
         }
         Ok(())
     }
-}
 
-/// A blocking reader over the contents of several files, one after the other.
-struct Bodies {
-    stream: FileStream,
-    rest: Bytes,
-    error: Option<SessionError>,
-}
+    fn is_link_to_lost_file(&self, thing: &Thing) -> bool {
+        thing.entry.kind == Kind::File && thing.link.as_ref().is_some_and(|first| self.lost_files.contains(first))
+    }
 
-impl Read for Bodies {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.rest.is_empty() {
-            match Handle::current().block_on(self.stream.next()) {
-                Some(Ok(bytes)) => self.rest = bytes,
-                Some(Err(error)) => {
-                    self.error = Some(error);
-                    return Err(io::ErrorKind::Other.into());
-                }
-                None => return Err(io::ErrorKind::UnexpectedEof.into()),
+    /// Reads a file without keeping it. Returns why it is lost, if it is.
+    async fn first_loss(&self, thing: &Thing) -> Result<Option<SessionError>, SessionError> {
+        let mut stream = self.reader.open(thing.entry.clone()).stream(0..u64::MAX);
+        while let Some(bytes) = stream.next().await {
+            if let Err(why) = bytes {
+                return contents::loss(why).map(Some);
             }
         }
-        let len = self.rest.len().min(buffer.len());
-        self.rest.copy_to_slice(&mut buffer[..len]);
-        Ok(len)
+        Ok(None)
+    }
+
+    fn note_lost(&mut self, thing: &Thing) {
+        if thing.attributes.linked.is_some() {
+            self.lost_files.insert(thing.key.clone());
+        }
+    }
+
+    fn leave_out(&mut self, key: &[u8], why: SessionError) {
+        self.dumped.lost += 1;
+        let name = OsStr::from_bytes(key);
+        let reason = FileError::Session(why);
+        self.observer.report(Event::LeftOut { path: Path::new(&name), reason, nth: self.dumped.lost });
+    }
+
+    fn pack(&mut self, archive: &mut impl Archive, thing: Thing, contents: &mut Contents) -> Result<(), TaskError> {
+        let added = tokio::task::block_in_place(|| archive.add(&thing, &mut contents.by_ref().take(thing.bytes())));
+        match (added, contents.take_error()) {
+            (Ok(true), _) => self.observer.report(Event::Advanced(thing.bytes())),
+            (Ok(false), _) => {
+                self.dumped.left_out += 1;
+                self.observer.notice(Notice::NotPackable(&thing.key));
+            }
+            (Err(_), Some(error)) => return Err(TaskError::ArchiveCut(thing.key, error)),
+            (Err(error), None) => return Err(TaskError::ArchiveUnwritten(error)),
+        }
+        let Some(note) = contents.damage_note() else { return Ok(()) };
+        self.dumped.lost += 1;
+        self.note_lost(&thing);
+        self.observer.notice(Notice::PackedWithZeros { key: &thing.key, note_suffix: DAMAGE_NOTE });
+        let key = [&thing.key[..], DAMAGE_NOTE.as_bytes()].concat().into();
+        let entry = Entry { size: note.len() as u64, ..thing.entry };
+        let note_file = Thing { key, entry, attributes: Attributes::default(), link: None };
+        let added = tokio::task::block_in_place(|| archive.add(&note_file, &mut note.as_bytes()));
+        added.map(drop).map_err(TaskError::ArchiveUnwritten)
     }
 }

@@ -75,6 +75,9 @@ pub enum Notice<'a> {
     Swept,
     /// The archive's format cannot hold this path.
     NotPackable(&'a [u8]),
+    /// A file proved partly lost while it was being packed, so the archive has zeros in place of those bytes. A member
+    /// whose name is the `key` followed by the `note_suffix` lists them.
+    PackedWithZeros { key: &'a [u8], note_suffix: &'a str },
     /// A drill could not restore `key`.
     NotRestored { key: &'a [u8], why: Option<RestoreError> },
     /// A drill has restored this path, and it differs from its unchanged original.

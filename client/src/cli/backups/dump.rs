@@ -9,7 +9,6 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 
 use super::selection::{FilterFlags, tell_of_others};
-use crate::ExitCode;
 use crate::archive::temporary::TempFile;
 use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
@@ -22,6 +21,7 @@ use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, pick};
 use crate::vault::entry::{Entry, Kind};
+use crate::{ExitCode, human};
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -105,11 +105,14 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         (None, None) => Box::new(io::stdout()),
     };
     let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let Dumped { left_out, unlisted, .. } = task::dump(&reader, (key, entry), format, to, &console).await?;
+    let Dumped { left_out, lost, unlisted, .. } = task::dump(&reader, (key, entry), format, to, &console).await?;
     drop(console);
     if let Some((temporary, place)) = temporary {
         temporary.finish(place).with_context(|| cannot(place))?;
     }
     session.close().await;
-    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out)))
+    if lost > 0 {
+        context.screen.warn(format!("the archive is incomplete: {} cannot be read", human::count(lost, "file")));
+    }
+    Ok(warn_of_unlisted(context.screen, &unlisted).max(ExitCode::of_left_out(left_out + lost)))
 }

@@ -5,13 +5,14 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use anyhow::Context as _;
 use clap::Args;
 
 use super::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use super::target::{self, Source};
 use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
-use crate::cli::failure::Usage;
+use crate::cli::failure::{self, Usage};
 use crate::cli::options::{Options, Which};
 use crate::cli::terminal::console::{Console, Job};
 use crate::os::{NameBytes, names};
@@ -55,11 +56,17 @@ pub(crate) async fn cat(context: &Context<'_>, cat: Cat) -> anyhow::Result<ExitC
     let session = context.open().await?;
     let state = context.view_of(&session, &cat.which, &cat.paths).await?;
     let reader = session.reader(&state);
+    let mut code = ExitCode::Success;
     for path in &cat.paths {
-        write_out(&reader, path).await?;
+        let Err(error) = write_out(&reader, path).await else { continue };
+        match error.downcast_ref() {
+            Some(why @ SessionError::Read(_)) if cat.paths.len() > 1 => code = code.max(why.exit()),
+            _ => return Err(error),
+        }
+        context.screen.warn(failure::text(&error));
     }
     session.close().await;
-    Ok(ExitCode::Success)
+    Ok(code)
 }
 
 async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
@@ -70,7 +77,7 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
     let mut stream = reader.open(entry).stream(0..u64::MAX);
     while let Some(bytes) = stream.next().await {
         // A pipe's reader may be slow. The network keeps running on other threads meanwhile.
-        let bytes = bytes?;
+        let bytes = bytes.with_context(|| format!("cannot read all of {}", human::name(path.as_bytes())))?;
         tokio::task::block_in_place(|| io::stdout().lock().write_all(&bytes))?;
     }
     io::stdout().lock().flush()?;

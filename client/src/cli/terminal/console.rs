@@ -55,6 +55,9 @@ impl<'a> Console<'a> {
 
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
         let (label, path) = (if self.job == Job::Backup { "not read" } else { "left out" }, human::path(path));
+        // Whoever restores must learn of every file that has not come back.
+        let is_lost = matches!((self.job, &reason), (Job::Restore { .. }, FileError::Session(_)));
+        let nth = if is_lost { 1 } else { nth };
         let what = match reason {
             FileError::XattrsDropped(..) => format!("{path} is {reason}; --exclude-xattr NAME ends this warning"),
             FileError::XattrsUnreadable(_) => format!("{path} is {reason}"),

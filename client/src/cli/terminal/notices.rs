@@ -61,6 +61,10 @@ impl Observer for Screen {
                 self.warn(format!("snapshot {} has no tag \"{}\"", short(&snapshot.id), excerpt(tag)))
             }
             Notice::NotPackable(key) => self.warn(format!("left out: {}: no archive can hold it", human::name(key))),
+            Notice::PackedWithZeros { key, note_suffix } => self.warn(format!(
+                "damaged: {0}: the archive has zeros where it cannot be read; {0}{note_suffix} lists those places",
+                human::name(key)
+            )),
             Notice::NotRestored { key, why } => {
                 let why = why.map(|error| format!(": {}", failure::text(&error.into()))).unwrap_or_default();
                 self.warn(format!("/{} did not come back{why}", human::name(key)));

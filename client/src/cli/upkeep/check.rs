@@ -163,6 +163,9 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         if wrong.len() > NAMED {
             screen.warn(format!("{} more files have faults, and are not named here", wrong.len() - NAMED));
         }
+        if lacking(None) > 0 && !wrong.is_empty() && !check.read_data {
+            screen.note("some of these files may still be readable: 'potluck check --read-data' tries each of them");
+        }
     }
     if check.read_data_subset.is_some() && checked.read == 0 && checked.wrong.is_empty() {
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");

@@ -259,7 +259,13 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
         let mended = &done.mended;
         let of = |count: u64| many(count, "damaged shard", "damaged shards");
         let lines = [
-            (mended.given_up, format!("{} given up: the other nodes see them as missing.", of(mended.given_up))),
+            (
+                mended.given_up,
+                format!(
+                    "{} given up: the other nodes see them as missing. Intact blocks are kept.",
+                    of(mended.given_up)
+                ),
+            ),
             (mended.failed, format!("{} could not be given up: the write failed.", of(mended.failed))),
             (mended.sound, format!("{} turned out intact on a second read: left in place.", of(mended.sound))),
             (mended.unreadable, format!("{} could not be read: left in place.", of(mended.unreadable))),

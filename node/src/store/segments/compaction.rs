@@ -2,7 +2,7 @@
 //!
 //! A crash at any point leaves at least one copy of every live record. The table switches to a copy once it is
 //! verified, recovery prefers it because it is newer, and the segment is removed last. A tombstone is copied as long as
-//! another segment may hold a shard that it covers.
+//! another segment may hold a shard that it covers. A damaged shard is copied as it is.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -10,11 +10,12 @@ use std::io;
 use bytes::Bytes;
 use potluck_proto::id::StripeId;
 
-use super::format::{Kind, Record, RecordHeader};
+use super::format::{Kind, Record, RecordHeader, damaged_digest};
 use super::locks::Name;
 use super::log::{AppendError, Job, lock, segment_name};
 use super::reading::{ReadError, is_shortage};
-use super::{SegmentStore, fact_header, recovery, state_header};
+use super::table::Entry;
+use super::{SegmentStore, damaged, fact_header, recovery, state_header};
 use crate::store::{ShardKey, ShardState};
 
 /// Bytes copied in one step. This delays other writes by about a millisecond.
@@ -254,16 +255,39 @@ impl SegmentStore {
                 moves.push(Move::bare(header));
             }
         }
-        // If the shard was just dropped as damaged, its new tombstone is in another segment.
+        let damaged = lock(&self.table).damaged_entry(&key);
+        if let Some(entry) = damaged.filter(|entry| entry.place.segment == segment) {
+            moves.push(self.move_of_damaged(key, &entry).map_err(|error| self.stays(segment, &error))?);
+        }
+        // If the shard was just found damaged, its new tombstone is in another segment.
         if let Some(tomb) = tomb.filter(|_| lock(&self.table).needed_tomb(&key, segment).is_some()) {
-            let header = RecordHeader {
-                generation: tomb.generation,
-                damaged: tomb.damaged,
-                ..RecordHeader::bare(Kind::Delete, key.stripe.0, index as u8)
+            let header = match damaged {
+                Some(entry) => damaged::tombstone(key, &entry.held),
+                None => RecordHeader::bare(Kind::Delete, key.stripe.0, index as u8),
             };
-            moves.push(Move::bare(header));
+            moves.push(Move::bare(RecordHeader { generation: tomb.generation, damaged: tomb.damaged, ..header }));
         }
         Ok(moves)
+    }
+
+    /// Copies a damaged shard byte for byte. A failed read fails the copy, because the bytes may be readable later.
+    fn move_of_damaged(&self, key: ShardKey, entry: &Entry) -> io::Result<Move> {
+        let places = damaged::Places::of(entry);
+        let mut stripe = self.read_padded(entry.place.segment, places.stripe_and_tree)?;
+        let payload = self.read_padded(entry.place.segment, places.payload)?;
+        let header = RecordHeader {
+            damaged: true,
+            generation: entry.generation,
+            scheme: (entry.held.scheme.k() as u8, entry.held.scheme.m() as u8),
+            vault: entry.held.vault,
+            header_len: entry.header_len,
+            tree_len: entry.tree_len,
+            payload_len: entry.held.len,
+            payload: damaged_digest(&stripe, &payload),
+            ..state_header(RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8), &entry.held)
+        };
+        let tree = stripe.split_off(entry.header_len as usize);
+        Ok(Move { header, stripe, tree, payload })
     }
 
     /// Writes the copies and reads them back. Only a verified copy replaces its original in the table.

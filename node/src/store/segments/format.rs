@@ -295,7 +295,8 @@ pub struct RecordHeader {
     pub vault: VaultTag,
     /// k siblings were once proved to exist.
     pub complete: bool,
-    /// The shard was deleted because it was damaged. For `Delete` only.
+    /// For `Delete`: the shard is damaged, and its record is kept for its intact blocks. For `Shard`: a copy of such a
+    /// record, whose `payload` is its [`damaged_digest`].
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<Trashed>,
@@ -572,18 +573,28 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
     Ok(Some((stripe, tree)))
 }
 
+/// The hash in a damaged shard's copy. It covers the bytes as they were found, so a torn copy is still detected.
+pub(super) fn damaged_digest(stripe_and_tree: &[u8], payload: &[u8]) -> Digest {
+    Digest(*blake3::Hasher::new().update(stripe_and_tree).update(payload).finalize().as_bytes())
+}
+
 impl<'a> Record<'a> {
     /// Decodes and fully verifies the record at `offset` of a segment. Trailing bytes are ignored.
     pub fn decode(bytes: &'a [u8], store: StoreId, segment: u64, offset: u64) -> Result<Self, FormatError> {
         let header = RecordHeader::decode(bytes)?;
         header.expect_at(store, segment, offset)?;
         let bytes = bytes.get(..header.extent() as usize).ok_or(FormatError::Truncated)?;
-        decode_front(&header, bytes)?;
         let (payload, zeros) = bytes[header.payload_at() as usize..].split_at(header.payload_len as usize);
+        let digest = if header.kind == Kind::Shard && header.damaged {
+            damaged_digest(&bytes[RECORD_LEN..][..(header.header_len + header.tree_len) as usize], payload)
+        } else {
+            decode_front(&header, bytes)?;
+            Digest::of(payload)
+        };
         if zeros.iter().any(|byte| *byte != 0) {
             return Err(FormatError::Field("no zeros behind a payload"));
         }
-        if Digest::of(payload) != header.payload {
+        if digest != header.payload {
             return Err(FormatError::Checksum("payload"));
         }
         Ok(Self { header, payload })

@@ -1,6 +1,6 @@
 //! Reads shards: first the *front* (record header, stripe header and chaining values), then ranges of the payload.
 //!
-//! A damaged shard gets a tombstone. An unreadable one stays on disk, counts as missing and is retried.
+//! A damaged shard gets a tombstone. An unreadable one is retried. Both count as missing here.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -221,7 +221,7 @@ impl SegmentStore {
             }
             return Err(match error {
                 ReadError::Damaged(why) => {
-                    tracing::warn!(stripe = %key.stripe, index = key.index, %why, "dropping a damaged shard");
+                    tracing::warn!(stripe = %key.stripe, index = key.index, %why, "a damaged shard counts as missing until repair replaces it");
                     self.give_up(key, &entry);
                     StoreError::Corrupt(describe(&why))
                 }

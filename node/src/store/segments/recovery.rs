@@ -53,6 +53,8 @@ pub struct Gap {
 pub struct Contents {
     /// Headers of its records, in order; padding too.
     pub records: Vec<RecordHeader>,
+    /// Headers of the shard records in its gaps, in order. They fail verification, but may have intact blocks.
+    pub damaged_shards: Vec<RecordHeader>,
     /// Whether the segment is sealed. Otherwise its records were found by scanning.
     pub sealed: bool,
     /// Regions where records are missing.
@@ -303,6 +305,15 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
                 at += block;
                 continue;
             }
+            Ok(Item::DamagedShard(header, error)) => {
+                contents.damaged_shards.push(header);
+                (header.extent(), error.to_string())
+            }
+            Ok(Item::UnreadableShard(header, error)) => {
+                contents.damaged_shards.push(header);
+                contents.unreadable = true;
+                (header.extent(), format!("the disk does not give it: {error}"))
+            }
             Ok(Item::Damaged(extent, error)) => {
                 contents.unreadable |= matches!(error, FormatError::Version(_));
                 (extent, error.to_string())
@@ -330,6 +341,8 @@ enum Item {
     Zeros,
     /// The record's length (0 if unknown) and the error.
     Damaged(u64, FormatError),
+    DamagedShard(RecordHeader, FormatError),
+    UnreadableShard(RecordHeader, io::Error),
 }
 
 fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, len: u64) -> io::Result<Item> {
@@ -354,10 +367,14 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
     if at + extent > len {
         return Ok(Item::Damaged(0, FormatError::Truncated));
     }
-    Ok(match Record::decode(window.get(at, extent)?, store, segment, at) {
-        Ok(record) => Item::Record(record.header),
-        Err(error) => Item::Damaged(extent, error),
-    })
+    let is_shard = header.kind == Kind::Shard;
+    match window.get(at, extent).map(|bytes| Record::decode(bytes, store, segment, at)) {
+        Ok(Ok(record)) => Ok(Item::Record(record.header)),
+        Ok(Err(error)) if is_shard => Ok(Item::DamagedShard(header, error)),
+        Ok(Err(error)) => Ok(Item::Damaged(extent, error)),
+        Err(error) if is_shard => Ok(Item::UnreadableShard(header, error)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the id from the file that names the store.
@@ -541,12 +558,17 @@ pub(super) fn open_with_checkpoint(
         };
         table.begin_segment(segment);
         let mut records = 0;
+        let mut damaged = contents.damaged_shards.iter().peekable();
         let mut apply = |header: &RecordHeader| {
+            while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
+                table.apply_unverified(earlier);
+            }
             table.apply(header);
             records += 1;
         };
         contents.records.iter().for_each(&mut apply);
         contents.indexed.iter().flat_map(Rows::headers).for_each(|header| apply(&header));
+        damaged.for_each(|header| table.apply_unverified(header));
         found.records += records;
         if !contents.gaps.is_empty() {
             table.distrust(segment, contents.unreadable);

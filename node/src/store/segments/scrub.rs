@@ -1,7 +1,7 @@
 //! Scrub rereads the log in small steps, to find bit rot while other nodes can still repair it.
 //!
 //! A pass visits the segments in order and verifies every live record, bypassing the page cache. A damaged shard is
-//! dropped and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
+//! marked and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
 //! member records and sweeps are reported to the caller, which has them in memory.
 
 use std::collections::BTreeSet;

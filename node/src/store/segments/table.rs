@@ -3,6 +3,7 @@
 //! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
 //! code, so it rebuilds an equal table.
 
+mod damaged;
 mod shards;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
@@ -15,6 +16,7 @@ use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use self::damaged::DamagedShards;
 use self::shards::{Shard, Shards};
 use super::changes::{Change, Changes};
 use super::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};
@@ -86,9 +88,18 @@ impl Entry {
     /// Bytes of its record.
     #[must_use]
     pub fn extent(&self) -> u64 {
+        self.lengths().extent()
+    }
+
+    /// Where the shard begins, in bytes from the beginning of its record.
+    #[must_use]
+    pub fn payload_at(&self) -> u64 {
+        self.lengths().payload_at()
+    }
+
+    fn lengths(&self) -> RecordHeader {
         let bare = RecordHeader::bare(Kind::Shard, [0; 32], 0);
         RecordHeader { header_len: self.header_len, tree_len: self.tree_len, payload_len: self.held.len, ..bare }
-            .extent()
     }
 }
 
@@ -228,6 +239,7 @@ impl SegmentFacts {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Table {
     shards: Shards,
+    damaged: DamagedShards,
     /// When each trashed shard was trashed, in milliseconds of running time.
     trash: BTreeMap<ShardKey, u64>,
     /// The trash time in milliseconds, for records that store only an expiry.
@@ -296,6 +308,7 @@ impl Table {
         self.add_record(header);
         let key = key_of(header);
         match header.kind {
+            Kind::Shard if header.damaged => self.apply_damaged_copy(header),
             Kind::Shard => {
                 let ended = self.tombs.get(&key).is_some_and(|tomb| tomb.generation >= header.generation);
                 match Entry::of(header, self.trash_ms).filter(|_| !ended) {
@@ -321,7 +334,9 @@ impl Table {
                     self.bury(key, entry.generation, entry.place.segment);
                     self.uncertain.remove(&key);
                     self.doubted.remove(&key);
+                    self.keep_damaged(key, entry);
                 }
+                self.apply_tombstone_to_damaged(header);
                 let tomb = Tomb { place, generation: header.generation, damaged: header.damaged };
                 if let Some(older) = self.tombs.insert(key, tomb) {
                     self.less(older.place.segment, RECORD_LEN as u64);
@@ -366,6 +381,7 @@ impl Table {
     }
 
     fn insert(&mut self, key: ShardKey, entry: Entry) {
+        self.remove_damaged(&key);
         if let Some(older) = self.entry(&key) {
             self.uncount(&key, &older);
             self.bury(key, older.generation, older.place.segment);
@@ -502,7 +518,7 @@ impl Table {
         true
     }
 
-    /// Drops a damaged shard whose tombstone could not be written. It reappears at the next startup.
+    /// Drops a shard without a tombstone. It reappears at the next startup.
     pub fn forget(&mut self, key: ShardKey, place: Place) {
         if let Some(entry) = self.entry(&key).filter(|entry| entry.place == place) {
             self.uncount(&key, &entry);
@@ -638,7 +654,8 @@ impl Table {
         let shards = self.shards.iter().filter(here_too).map(|shard| shard.key());
         let tombs = self.tombs.keys().copied().filter(|key| self.needed_tomb(key, segment).is_some());
         let facts = self.facts.iter().filter(|(_, fact)| here(&fact.place));
-        let shards = shards.chain(tombs).map(|key| (Kind::Shard, key.stripe.0, key.index));
+        let shards =
+            shards.chain(self.damaged_in(segment)).chain(tombs).map(|key| (Kind::Shard, key.stripe.0, key.index));
         shards.chain(facts.map(|((kind, key), _)| (*kind, *key, 0))).collect()
     }
 
@@ -730,6 +747,10 @@ impl Table {
                 add(said.segment, RECORD_LEN as u64);
             }
         }
+        for (key, entry) in &self.damaged.entries {
+            assert!(self.entry(key).is_none(), "{key:?} is both held and damaged");
+            add(entry.place.segment, entry.extent());
+        }
         self.tombs.values().for_each(|tomb| add(tomb.place.segment, RECORD_LEN as u64));
         self.facts.values().for_each(|fact| add(fact.place.segment, fact.extent()));
         let live: BTreeMap<u64, u64> = self.segments.iter().map(|(segment, facts)| (*segment, facts.live)).collect();
@@ -757,6 +778,6 @@ impl Table {
     /// Bytes in use.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        self.usage
+        Usage { damaged: self.usage.damaged + self.damaged.bytes, ..self.usage }
     }
 }

@@ -1,5 +1,6 @@
 //! A read returns the stored bytes or an error. `model` tests the same under random faults.
 
+mod damaged;
 mod model;
 mod open_files;
 mod state_machine;

@@ -131,6 +131,7 @@ impl SegmentStore {
         for name @ (kind, key, index) in names() {
             let shard = ShardKey { stripe: StripeId(key), index };
             let place = lock(&self.table).entry(&shard).map(|entry| entry.place);
+            lock(&self.table).forget_damaged_in(&shard, segment);
             if kind.is_fact() {
                 salvaged.facts.insert((kind, key));
             } else if let Some(place) = place.filter(|place| place.segment == segment) {

@@ -20,7 +20,7 @@ fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
         let stripe = *writer.put.keys().next().unwrap();
         let holders = (0..5).filter_map(|number| Some((number, cluster.store(number).held(&stripe).first()?.index)));
         let [(doubter, _), sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
-        assert!(cluster.damage(damaged.0, ShardKey { stripe, index: damaged.1 }));
+        assert!(cluster.damage_one_byte(damaged.0, ShardKey { stripe, index: damaged.1 }));
         for (number, index) in [sound, damaged] {
             cluster.node(doubter).unwrap().core().failed_audits.add(stripe, cluster.id(number), index);
         }

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
+use super::Attempt;
 use crate::cluster::schedule::{
     CallId, Circle, ReadAction, ReadSchedule, SHORT_READ, Segment, ShardRequest, StripeLayout, Ticket, TooFewShards,
     WantedRange,
@@ -87,25 +88,27 @@ impl Cluster {
         ticket: Ticket,
         header: &SignedHeader,
         range: Range<u64>,
-        is_retry: bool,
+        attempt: Attempt,
     ) -> Result<Vec<Segment>, ReadError> {
         let stripe = header.id();
         let layout = StripeLayout::of(header);
         let is_long = range.end - range.start > SHORT_READ;
+        let may_search = attempt != Attempt::KnownHolders;
         let (result, finished) = oneshot::channel();
         let needs_driver = {
             let mut state = self.scheduler.state.lock();
-            if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range }) {
+            if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range, may_search }) {
                 return Ok(segments);
             }
-            if is_retry {
+            if attempt == Attempt::Second {
                 state.schedule.start_over(&stripe);
             }
-            let holders = self.likely_holders(header);
+            let holders = if may_search { self.likely_holders(header) } else { self.known_holders(&stripe) };
             if is_long {
                 self.approach_holders(&holders);
             }
             state.schedule.suggest(&stripe, holders);
+            state.schedule.suggest_damaged(&stripe, self.reachable(self.cache.damaged(&stripe)));
             state.waiting.insert(ticket, Waiter { header: header.clone(), result });
             !std::mem::replace(&mut state.has_driver, true)
         };
@@ -130,7 +133,11 @@ impl Cluster {
     async fn run_search(self, call: CallId, header: SignedHeader, circle: Circle) -> CallId {
         let mut answers = self.search(&header, circle);
         while let Some(holders) = answers.next().await {
-            self.scheduler.tell(|schedule, _| schedule.suggest(&header.id(), holders));
+            let damaged = self.cache.damaged(&header.id());
+            self.scheduler.tell(|schedule, _| {
+                schedule.suggest_damaged(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
+                schedule.suggest(&header.id(), holders);
+            });
         }
         self.scheduler.tell(|schedule, _| schedule.search_ended(call));
         call

@@ -11,7 +11,7 @@ use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::headers::SEARCHES;
 use crate::cluster::members::View;
-use crate::cluster::schedule::{Circle, Distance, Failure, ShardRequest};
+use crate::cluster::schedule::{Circle, Distance, Failure, ShardAnswer, ShardRequest};
 use crate::cluster::{Cluster, verify};
 
 /// Timeout for a shard range, excluding transfer time.
@@ -42,6 +42,17 @@ impl Cluster {
         seen.chain(guessed).filter(|holder| is_there(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
+    /// Those of the `holders` that are worth a request without a search.
+    pub(super) fn reachable(&self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
+        holders.into_iter().filter(|(_, node)| self.calls.is_connected(node) || !self.is_away(node)).collect()
+    }
+
+    /// The holders that searches and reads have found.
+    pub(super) fn known_holders(&self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
+        let holders = self.cache.known(stripe).holders.into_iter();
+        self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
+    }
+
     /// Connects to holders whose distance is unknown. The schedule would otherwise keep to those that it knows.
     pub(super) fn approach_holders(&self, holders: &[(usize, NodeId)]) {
         for (_, node) in holders.iter().filter(|(_, node)| self.calls.distance(node) == Distance::Unknown) {
@@ -49,7 +60,8 @@ impl Cluster {
         }
     }
 
-    /// Asks the nodes of a circle, in walk order, which shards they hold. Each item has the shards of one node.
+    /// Asks the nodes of a circle, in walk order, which shards they hold. Each item has the shards of one node,
+    /// damaged ones included.
     pub(super) fn search<'a>(
         &'a self,
         header: &'a SignedHeader,
@@ -58,12 +70,18 @@ impl Cluster {
         let stripe = header.id();
         let ask = move |node| async move {
             let holding = self.have(node, stripe).await.unwrap_or_default();
-            let holds = |index: &usize| holding.live.iter().chain(&holding.trash).any(|held| *held as usize == *index);
-            let mut found = Vec::from_iter((0..header.scheme.n()).filter(holds).map(|index| (index, node)));
+            let mut found = Vec::new();
             self.cache.note(&stripe, |known| {
-                found.retain(|holder| circle == Circle::All || !known.damaged.contains(holder));
-                for (index, _) in found.iter().filter(|(index, _)| holding.live.contains(&(*index as u32))) {
-                    known.holders.entry(*index).or_default().insert(node);
+                for index in 0..header.scheme.n() {
+                    let number = index as u32;
+                    if holding.damaged.contains(&number) {
+                        known.damaged.insert((index, node));
+                    } else if holding.live.contains(&number) {
+                        known.holders.entry(index).or_default().insert(node);
+                    } else if !holding.trash.contains(&number) {
+                        continue;
+                    }
+                    found.push((index, node));
                 }
             });
             found
@@ -71,8 +89,12 @@ impl Cluster {
         stream::iter(circle_nodes(&self.members().view(), header, circle)).map(ask).buffer_unordered(SEARCHES).boxed()
     }
 
-    /// Fetches a shard range from a node, and verifies it.
-    pub(super) async fn fetch_shard(&self, header: &SignedHeader, request: &ShardRequest) -> Result<Bytes, Failure> {
+    /// Fetches a shard range from a node, and verifies each of its blocks.
+    pub(super) async fn fetch_shard(
+        &self,
+        header: &SignedHeader,
+        request: &ShardRequest,
+    ) -> Result<ShardAnswer, Failure> {
         let ShardRequest { stripe, index, node, range, expected } = request.clone();
         let length = request.bytes();
         let id = Bytes::copy_from_slice(stripe.as_bytes());
@@ -82,7 +104,10 @@ impl Cluster {
         let checked = match self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::GetShard(reply), payload)) => {
                 let header = header.clone();
-                let check = move || verify::check(&header, index, &range, &reply, &payload).map(|()| payload);
+                let check = move || {
+                    let damaged_rows = verify::damaged_rows(&header, index, &range, &reply, &payload);
+                    damaged_rows.map(|damaged_rows| ShardAnswer { bytes: payload, damaged_rows })
+                };
                 let checked = self.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
                 checked.map_err(|mismatch| mismatch.to_string())
             }
@@ -92,11 +117,17 @@ impl Cluster {
                 if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
                     return Err(Failure::Away);
                 }
-                self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().remove(&node));
+                self.cache.note(&stripe, |known| {
+                    known.holders.entry(index).or_default().remove(&node);
+                    known.damaged.remove(&(index, node));
+                });
                 return Err(Failure::Refused);
             }
         };
         match &checked {
+            Ok(answer) if !answer.damaged_rows.is_empty() => {
+                self.damaged(stripe, index, node, &format!("{} blocks are wrong", answer.damaged_rows.len()));
+            }
             Ok(_) => self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node)),
             Err(why) => self.damaged(stripe, index, node, why),
         }
@@ -105,7 +136,9 @@ impl Cluster {
 
     /// Records that a node sent a damaged shard, and tells the node.
     fn damaged(&self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
-        tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
+        if !self.cache.damaged(&stripe).contains(&(index, node)) {
+            tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
+        }
         self.cache.note(&stripe, |known| {
             known.damaged.insert((index, node));
             if let Some(holders) = known.holders.get_mut(&index) {

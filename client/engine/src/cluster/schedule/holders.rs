@@ -23,6 +23,8 @@ struct Holder {
     index: usize,
     node: NodeId,
     has_failed: bool,
+    /// Some blocks of its shard are damaged.
+    is_damaged: bool,
 }
 
 /// What the current reads of one stripe know about its holders.
@@ -41,8 +43,19 @@ pub(super) struct Holders {
 impl Holders {
     pub(super) fn add(&mut self, index: usize, node: NodeId) {
         if !self.all.iter().any(|holder| holder.index == index && holder.node == node) {
-            self.all.push(Holder { index, node, has_failed: false });
+            self.all.push(Holder { index, node, has_failed: false, is_damaged: false });
         }
+    }
+
+    pub(super) fn add_damaged(&mut self, index: usize, node: NodeId) {
+        self.add(index, node);
+        for holder in &mut self.all {
+            holder.is_damaged |= holder.index == index && holder.node == node;
+        }
+    }
+
+    pub(super) fn is_damaged(&self, index: usize, node: NodeId) -> bool {
+        self.all.iter().any(|holder| holder.is_damaged && holder.index == index && holder.node == node)
     }
 
     /// The holders that have not failed, each with the index of its shard.

@@ -43,6 +43,7 @@ const LATE_FACTOR: u32 = 3;
 const BRISK_RATE: f64 = 4e6;
 
 /// Added to a node's delay, so that it is asked only if the others are too few. A relay uses a third member's line.
+const DAMAGED_PENALTY: Duration = Duration::from_secs(300);
 const RELAYED_PENALTY: Duration = Duration::from_secs(600);
 const STALLED_PENALTY: Duration = Duration::from_secs(1200);
 
@@ -245,9 +246,10 @@ impl Planner<'_> {
         let stripe = &self.schedule.stripes[&id];
         let k = stripe.layout.scheme.k();
         let need = stripe.rows[&first].need(k);
+        let damaged = &stripe.rows[&first].damaged;
         let mut rows = first..first;
         for (number, row) in stripe.rows.range(first..(first + 1).next_multiple_of(width)) {
-            if *number != rows.end || row.planned == self.number || row.need(k) != need {
+            if *number != rows.end || row.planned == self.number || row.need(k) != need || row.damaged != *damaged {
                 break;
             }
             rows.end += 1;
@@ -262,13 +264,18 @@ impl Planner<'_> {
     /// The best holder of each shard that a column lacks.
     fn offers(&self, column: &Column) -> Vec<Offer> {
         let mut offers: Vec<Offer> = Vec::new();
-        for (index, node) in self.schedule.stripes[&column.stripe].holders.usable() {
+        let stripe = &self.schedule.stripes[&column.stripe];
+        let damaged = &stripe.rows[&column.rows.start].damaged;
+        for (index, node) in stripe.holders.usable().filter(|holder| !damaged.contains(holder)) {
             let is_covered = column.need.covered >> index & 1 == 1;
             if is_covered || self.late_requests(column).any(|late| late.index == index && late.node == node) {
                 continue;
             }
             let line = &self.lines[&node];
-            let delay = line.delay(column.span.end - column.span.start, self.now);
+            let mut delay = line.delay(column.span.end - column.span.start, self.now);
+            if stripe.holders.is_damaged(index, node) {
+                delay += DAMAGED_PENALTY;
+            }
             let offer = Offer { index, node, distance: line.facts.distance, delay };
             match offers.iter_mut().find(|other| other.index == index) {
                 Some(other) => *other = std::cmp::min_by_key(*other, offer, Offer::rank),
@@ -331,7 +338,9 @@ impl Planner<'_> {
     fn search(&mut self, ticket: Ticket, id: StripeId, has_hope: bool) -> bool {
         let call = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };
-        if let Some(circle) = stripe.holders.widen(has_hope, self.now) {
+        if self.schedule.reads[&ticket].may_search
+            && let Some(circle) = stripe.holders.widen(has_hope, self.now)
+        {
             self.schedule.searches.insert(call, id);
             self.schedule.actions.push(ReadAction::Search(call, ticket, circle));
         }

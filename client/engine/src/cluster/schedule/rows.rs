@@ -2,10 +2,12 @@
 //!
 //! Any k blocks of a row give all its data, whichever read has fetched them.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::id::NodeId;
 use potluck_proto::stripe::{Scheme, SignedHeader};
 
 use super::choice::{ColumnNeed, ShardSet};
@@ -94,6 +96,8 @@ pub(super) struct Row {
     pub(super) here: ShardSet,
     /// The shards that are on their way, and not late.
     pub(super) coming: ShardSet,
+    /// The holders whose block in this row is damaged, each with the index of its shard.
+    pub(super) damaged: BTreeSet<(usize, NodeId)>,
     /// A shard's index for each read that waits for it.
     pub(super) wanted: Vec<usize>,
     /// The bytes of data that reads have taken.

@@ -62,7 +62,11 @@ impl Model {
         let mut waiting = BTreeMap::new();
         for (number, (range, lead)) in reads.iter().cloned().enumerate() {
             let ticket = self.schedule.ticket(lead);
-            if self.schedule.add(ticket, &WantedRange { stripe: STRIPE, layout: self.layout, range }).is_none() {
+            if self
+                .schedule
+                .add(ticket, &WantedRange { stripe: STRIPE, layout: self.layout, range, may_search: true })
+                .is_none()
+            {
                 self.schedule.suggest(&STRIPE, (0..self.homes.len()).map(|index| (index, node(index))));
                 waiting.insert(ticket, number);
             }
@@ -148,7 +152,10 @@ impl Model {
             return self.schedule.search_ended(call);
         };
         let answer = match Self::home(&self.homes, &request.node) {
-            Home::Gives(..) => Ok(vec![request.index as u8; request.bytes() as usize].into()),
+            Home::Gives(..) => Ok(ShardAnswer {
+                bytes: vec![request.index as u8; request.bytes() as usize].into(),
+                damaged_rows: Vec::new(),
+            }),
             Home::Away | Home::Hangs => Err(Failure::Away),
             Home::HasMovedIt => Err(Failure::Refused),
         };

@@ -48,11 +48,12 @@ const OPENERS: usize = 8;
 /// Overhead per cache entry, in bytes.
 const ENTRY_COST: usize = 128;
 
-/// How long an unreadable stripe is not retried. It may hold many objects, and each would take seconds to fail.
-const HOPELESS: Duration = Duration::from_secs(3);
+/// How long after a failed read the other reads of its stripe make do with the holders that it has found. A stripe may
+/// hold many objects, and each search for more holders would take seconds to fail.
+const SEARCH_PAUSE: Duration = Duration::from_secs(3);
 
-/// Most unreadable stripes remembered.
-const HOPELESS_STRIPES: usize = 1024;
+/// Most such stripes remembered.
+const FAILED_STRIPES: usize = 1024;
 
 /// Most stripes remembered whose objects the catalog could not take.
 const OVERFLOWED: usize = 4096;
@@ -70,8 +71,8 @@ pub(in crate::session) struct Fetcher {
     disk: OnceLock<Arc<DiskCache>>,
     neighbours: OnceLock<Arc<Neighbours>>,
     zeros: ZerosId,
-    /// Recent read failures, with their times.
-    hopeless: Mutex<Lru<StripeId, (ReadError, Instant)>>,
+    /// When a read of each stripe has last failed after a search.
+    failed: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
     node_cache: NodeCache,
     outage: Arc<Outage>,
     catalog: Arc<Catalog>,
@@ -114,17 +115,16 @@ impl Fetcher {
         catalog: Catalog,
     ) -> Self {
         let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
-        let (kept, hopeless) = (Mutex::new(Lru::new(CACHE_BYTES)), Mutex::new(Lru::new(HOPELESS_STRIPES)));
         Self {
             cluster,
             executor,
             openers,
-            kept,
+            kept: Mutex::new(Lru::new(CACHE_BYTES)),
             slots: Slots::default(),
             disk: OnceLock::new(),
             neighbours: OnceLock::new(),
             zeros: ZerosId::default(),
-            hopeless,
+            failed: potluck_proto::sync::Mutex::new(Lru::new(FAILED_STRIPES)),
             node_cache: NodeCache::default(),
             outage,
             catalog: Arc::new(catalog),
@@ -230,13 +230,13 @@ impl Fetcher {
         Box::pin(disk.find_or(find, fetch))
     }
 
-    fn hopeless(&self) -> MutexGuard<'_, Lru<StripeId, (ReadError, Instant)>> {
-        self.hopeless.lock().unwrap_or_else(PoisonError::into_inner)
+    fn has_just_failed(&self, stripe: &StripeId) -> bool {
+        self.failed.lock().get(stripe).is_some_and(|since| since.elapsed() < SEARCH_PAUSE)
     }
 
-    /// Why a stripe has just failed, if it has.
-    fn failure_of(&self, stripe: &StripeId) -> Option<ReadError> {
-        self.hopeless().get(stripe).filter(|(_, since)| since.elapsed() < HOPELESS).map(|(why, _)| why.clone())
+    /// Whether the nodes that are up lack shards to decode all of any of these stripes.
+    pub(super) async fn lacks_any(&self, stripes: &[StripeId]) -> bool {
+        !self.cluster.is_folders() && !self.cluster.missing_among_present(stripes).await.stripes.is_empty()
     }
 
     /// Reads from the cluster, retrying after an outage.
@@ -257,7 +257,7 @@ impl Fetcher {
         Ok(Box::pin(try_join_all(Vec::from_iter(parts))).await?.into_iter().collect())
     }
 
-    /// The same without its neighbours. It fails at once for a stripe that has just failed.
+    /// The same without its neighbours.
     async fn read_alone(
         &self,
         stripe: StripeId,
@@ -265,15 +265,15 @@ impl Fetcher {
         proof: Proof,
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
-        if let Some(why) = self.failure_of(&stripe) {
-            return Err(why);
+        if self.has_just_failed(&stripe) {
+            return self.cluster.read_after_failure(stripe, range, proof, lead).await;
         }
         let mut until = Until::default();
         loop {
             match self.cluster.read_ahead(stripe, range.clone(), proof, lead).await {
                 Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
                     if !self.outage.has_passed(&mut until).await {
-                        self.hopeless().insert(stripe, (why.clone(), Instant::now()), 1);
+                        self.failed.lock().insert(stripe, Instant::now(), 1);
                         return Err(why);
                     }
                 }

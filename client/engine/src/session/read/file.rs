@@ -1,6 +1,7 @@
 //! Reads a file by range, or as a stream with read-ahead.
 //!
-//! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order.
+//! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order. So are failures: a
+//! stream gives all bytes before an unreadable chunk, and can go on after it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -9,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::stream::{self, StreamExt};
 use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 use tokio::sync::watch;
@@ -20,6 +23,7 @@ use super::reader::Reader;
 use super::{Shared, WINDOW, window_cost};
 use crate::os::FileAt;
 use crate::session::SessionError;
+use crate::vault::VaultError;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
@@ -38,6 +42,9 @@ const SMALL_GROUP: u64 = 512 << 10;
 /// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
 /// the rest should not wait.
 const ALONE: Duration = Duration::from_millis(3);
+
+/// Most chunks that are read singly at once, after their common read has failed.
+const SINGLE_READS: usize = 256;
 
 /// An open file.
 #[derive(Clone)]
@@ -102,7 +109,8 @@ impl FileReader {
     /// Streams a range, clipped to the end of the file.
     #[must_use]
     pub fn stream(&self, range: Range<u64>) -> FileStream {
-        FileStream::new(&self.reader, Pieces::new(&self.entry, range), VecDeque::new())
+        let unplanned = range.end.min(self.size()).saturating_sub(range.start);
+        FileStream { pieces: Pieces::new(&self.entry, range), unplanned, ..FileStream::new(&self.reader) }
     }
 
     /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
@@ -124,11 +132,22 @@ impl Reader {
         FileReader { reader: self.clone(), entry }
     }
 
+    /// Whether the nodes lack shards for some part of these files, or that cannot be determined. It reads no contents,
+    /// so it misses damage that no node has found yet.
+    pub(crate) async fn may_have_lost(&self, files: Vec<Entry>) -> bool {
+        let mut stripes = BTreeSet::new();
+        for file in files {
+            let Ok(more) = self.open(file).stripes().await else { return true };
+            stripes.extend(more);
+        }
+        !stripes.is_empty() && self.shared.fetcher.lacks_any(&Vec::from_iter(stripes)).await
+    }
+
     /// Streams several files in order. Adjacent chunks of a stripe are fetched together, even across files. No item of
     /// the stream spans two files.
     #[must_use]
     pub fn stream_all(&self, files: impl IntoIterator<Item = Entry>) -> FileStream {
-        FileStream::new(self, Pieces::new(&Entry::dir(), 0..0), files.into_iter().collect())
+        FileStream { files: files.into_iter().collect(), ..FileStream::new(self) }
     }
 }
 
@@ -141,14 +160,49 @@ struct Group {
     chunks: Vec<(ChunkRef, Pointer, usize, usize)>,
 }
 
+impl Group {
+    /// Reads the chunks together. If that fails it reads them singly, as the damage may touch only some.
+    async fn read(&self, shared: &Shared, lead: u64, turn: impl Future<Output = ()>) -> Vec<Part> {
+        let wanted = self.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
+        let opened = match shared.fetcher.chunks_in_turn(self.stripe, self.start..self.end, wanted, lead, turn).await {
+            Ok(opened) => opened.into_iter().map(Ok).collect(),
+            Err(why) if self.chunks.len() == 1 => vec![Err(why)],
+            Err(_) => {
+                let reads = Vec::from_iter(self.chunks.iter().map(|(chunk, ..)| shared.fetcher.obtain(chunk, lead)));
+                stream::iter(reads).buffered(SINGLE_READS).collect::<Vec<_>>().boxed().await
+            }
+        };
+        let mut parts = Vec::with_capacity(opened.len());
+        for (plain, &(_, _, from, to)) in opened.into_iter().zip(&self.chunks) {
+            let part = plain.and_then(|plain| cut(&plain, from, to));
+            parts.push(part.map_err(|why| Box::new(UnreadableRange { len: (to - from) as u64, why })));
+        }
+        parts
+    }
+}
+
+/// Bytes of one file that a stream cannot deliver.
+pub(crate) struct UnreadableRange {
+    pub(crate) len: u64,
+    pub(crate) why: SessionError,
+}
+
+/// An item of a stream.
+pub(crate) type Part = Result<Bytes, Box<UnreadableRange>>;
+
 /// An item of the read-ahead queue.
 enum Ahead {
     Here(Bytes),
-    Coming { cost: usize, task: Task },
+    /// Bytes that cannot be located, such as the rest of a file whose chunk list is lost.
+    Unlisted(Box<UnreadableRange>),
+    Coming {
+        cost: usize,
+        task: Task,
+    },
 }
 
 /// A fetch that is aborted on drop.
-struct Task(JoinHandle<Result<Vec<Bytes>, SessionError>>);
+struct Task(JoinHandle<Vec<Part>>);
 
 impl Drop for Task {
     fn drop(&mut self) {
@@ -160,12 +214,14 @@ impl Drop for Task {
 pub struct FileStream {
     reader: Reader,
     pieces: Pieces,
+    /// The bytes that `pieces` has yet to give.
+    unplanned: u64,
     /// Files that come after this one.
     files: VecDeque<Entry>,
     /// A local version of the stream's only file, and the offset of the next piece.
     older: Option<(Arc<File>, u64)>,
     zeros: ZerosId,
-    peeked: Option<Piece>,
+    peeked: Option<Result<Piece, Box<UnreadableRange>>>,
     ended: bool,
     /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
     reach: u64,
@@ -175,15 +231,16 @@ pub struct FileStream {
     /// Bytes of memory that `ahead` and `ready` take.
     window: usize,
     window_limit: usize,
-    ready: VecDeque<Bytes>,
+    ready: VecDeque<Part>,
 }
 
 impl FileStream {
-    fn new(reader: &Reader, pieces: Pieces, files: VecDeque<Entry>) -> Self {
+    fn new(reader: &Reader) -> Self {
         Self {
             reader: reader.clone(),
-            pieces,
-            files,
+            pieces: Pieces::whole(&Entry::dir()),
+            unplanned: 0,
+            files: VecDeque::new(),
             older: None,
             zeros: ZerosId::default(),
             peeked: None,
@@ -211,9 +268,9 @@ impl FileStream {
 
     /// The next bytes; `None` after the last, and after an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, SessionError>> {
-        let next = self.step().await;
+        let next = self.next_part().await.and_then(|part| part.transpose().map_err(|unreadable| unreadable.why));
         if next.is_err() {
-            *self = Self::new(&self.reader, Pieces::new(&Entry::dir(), 0..0), VecDeque::new());
+            *self = Self::new(&self.reader);
             self.ended = true;
         }
         next.transpose()
@@ -227,22 +284,23 @@ impl FileStream {
         Ok(bytes)
     }
 
-    async fn step(&mut self) -> Result<Option<Bytes>, SessionError> {
-        if self.reach == 0 && self.window == 0 && !self.ended {
-            self.fetch_next().await?;
+    /// The next bytes or the next unreadable range, after which the stream goes on. `None` after the last.
+    pub(crate) async fn next_part(&mut self) -> Result<Option<Part>, SessionError> {
+        if self.reach == 0 && self.window == 0 && self.may_read_ahead() {
+            self.fetch_next().await;
             if let Ok(arrived) = tokio::time::timeout(ALONE, self.arrive()).await {
                 arrived?;
-                if let Some(bytes) = self.take_ready() {
-                    return Ok(Some(bytes));
+                if let Some(part) = self.take_ready() {
+                    return Ok(Some(part));
                 }
             }
         }
         loop {
-            while self.window < self.window_limit && !self.ended {
-                self.fetch_next().await?;
+            while self.may_read_ahead() {
+                self.fetch_next().await;
             }
-            if let Some(bytes) = self.take_ready() {
-                return Ok(Some(bytes));
+            if let Some(part) = self.take_ready() {
+                return Ok(Some(part));
             }
             if !self.arrive().await? {
                 return Ok(None);
@@ -250,61 +308,90 @@ impl FileStream {
         }
     }
 
+    /// Read-ahead waits at a failure. The caller may stop there, and in an outage each further list would fail slowly.
+    fn may_read_ahead(&self) -> bool {
+        let has_failed =
+            matches!(self.ahead.back(), Some(Ahead::Unlisted(_))) || matches!(self.ready.front(), Some(Err(_)));
+        self.window < self.window_limit && !self.ended && !has_failed
+    }
+
     /// Waits for the oldest fetch; `false` if there is none. Cancel-safe.
     async fn arrive(&mut self) -> Result<bool, SessionError> {
-        match self.ahead.front_mut() {
-            None => return Ok(false),
-            Some(Ahead::Here(bytes)) => self.ready.push_back(std::mem::take(bytes)),
-            Some(Ahead::Coming { cost, task }) => {
-                let chunks = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))??;
-                self.window = self.window - *cost + chunks.iter().map(Bytes::len).sum::<usize>();
-                self.ready.extend(chunks);
-            }
+        if let Some(Ahead::Coming { cost, task }) = self.ahead.front_mut() {
+            let parts = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))?;
+            self.window = self.window - *cost + parts.iter().flatten().map(Bytes::len).sum::<usize>();
+            self.ready.extend(parts);
         }
-        self.ahead.pop_front();
+        match self.ahead.pop_front() {
+            None => return Ok(false),
+            Some(Ahead::Here(bytes)) => self.ready.push_back(Ok(bytes)),
+            Some(Ahead::Unlisted(unreadable)) => self.ready.push_back(Err(unreadable)),
+            Some(Ahead::Coming { .. }) => {}
+        }
         self.arrived.send_modify(|count| *count += 1);
         Ok(true)
     }
 
-    fn take_ready(&mut self) -> Option<Bytes> {
-        while let Some(bytes) = self.ready.pop_front() {
-            self.window -= bytes.len();
-            if !bytes.is_empty() {
-                return Some(bytes);
+    fn take_ready(&mut self) -> Option<Part> {
+        loop {
+            match self.ready.pop_front()? {
+                Ok(bytes) if bytes.is_empty() => {}
+                part => {
+                    self.window -= part.as_ref().map_or(0, Bytes::len);
+                    return Some(part);
+                }
             }
         }
-        None
     }
 
-    async fn fetch_next(&mut self) -> Result<(), SessionError> {
-        match self.piece().await? {
+    async fn fetch_next(&mut self) {
+        match self.piece().await {
             None => self.ended = true,
-            Some(Piece::Inline(bytes)) => {
+            Some(Ok(Piece::Inline(bytes))) => {
                 self.window += bytes.len();
                 self.ahead.push_back(Ahead::Here(bytes));
             }
-            Some(Piece::Chunk { chunk, from, to }) => {
-                let group = self.group(chunk, from, to).await?;
-                let cost = group.plain.max(window_cost(group.end - group.start) as usize);
-                self.ahead.push_back(Ahead::Coming { cost, task: self.begin(group) });
-                self.window += cost;
-            }
+            Some(Ok(Piece::Chunk { chunk, from, to })) => match chunk.pointer.sealed() {
+                Ok(pointer) => {
+                    let group = self.group(chunk, pointer, from, to).await;
+                    let cost = group.plain.max(window_cost(group.end - group.start) as usize);
+                    self.ahead.push_back(Ahead::Coming { cost, task: self.begin(group) });
+                    self.window += cost;
+                }
+                Err(error) => {
+                    let why = VaultError::from(error).into();
+                    self.ahead.push_back(Ahead::Unlisted(Box::new(UnreadableRange { len: (to - from) as u64, why })));
+                }
+            },
+            Some(Err(unreadable)) => self.ahead.push_back(Ahead::Unlisted(unreadable)),
         }
-        Ok(())
     }
 
-    async fn piece(&mut self) -> Result<Option<Piece>, SessionError> {
+    async fn piece(&mut self) -> Option<Result<Piece, Box<UnreadableRange>>> {
         if let Some(piece) = self.peeked.take() {
-            return Ok(Some(piece));
+            return Some(piece);
         }
         loop {
-            if let Some(piece) = self.pieces.next(&self.reader, &self.reader.shared.keys).await? {
-                return self.at_hand(piece).await.map(Some);
-            }
-            match self.files.pop_front() {
-                Some(next) => self.pieces = Pieces::whole(&next),
-                None => return Ok(None),
-            }
+            let piece = match self.pieces.next(&self.reader, &self.reader.shared.keys).await {
+                Ok(Some(piece)) => self.at_hand(piece).await,
+                Ok(None) => {
+                    let next = self.files.pop_front()?;
+                    self.pieces = Pieces::whole(&next);
+                    self.unplanned = next.size;
+                    continue;
+                }
+                Err(error) => Err(error.into()),
+            };
+            return Some(match piece {
+                Ok(piece) => {
+                    self.unplanned = self.unplanned.saturating_sub(piece.size() as u64);
+                    Ok(piece)
+                }
+                Err(why) => {
+                    self.pieces = Pieces::whole(&Entry::dir());
+                    Err(Box::new(UnreadableRange { len: std::mem::take(&mut self.unplanned), why }))
+                }
+            });
         }
     }
 
@@ -325,13 +412,12 @@ impl FileStream {
     }
 
     /// This chunk and those that follow it both in the file and in its stripe.
-    async fn group(&mut self, chunk: ChunkRef, from: usize, to: usize) -> Result<Group, SessionError> {
-        let pointer = chunk.pointer.sealed().map_err(crate::vault::VaultError::from)?;
+    async fn group(&mut self, chunk: ChunkRef, pointer: Pointer, from: usize, to: usize) -> Group {
         let Range { start, end } = pointer.range();
         let (stripe, plain) = (pointer.stripe, to - from);
         let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
-        while let Some(next) = self.piece().await? {
-            if let Piece::Chunk { chunk, from, to } = &next
+        while let Some(next) = self.piece().await {
+            if let Ok(Piece::Chunk { chunk, from, to }) = &next
                 && let Ok(pointer) = chunk.pointer.sealed()
                 && pointer.stripe == group.stripe
                 && (group.start..group.end + BLOCK_LEN as u64).contains(&pointer.range().start)
@@ -347,7 +433,7 @@ impl FileStream {
             }
         }
         self.reach = GROUP_LIMIT;
-        Ok(group)
+        group
     }
 
     fn begin(&self, group: Group) -> Task {
@@ -358,13 +444,6 @@ impl FileStream {
         let is_small = group.end - group.start < SMALL_GROUP;
         // The stream aborts the task when it is dropped.
         let turn = async move { drop(arrived.wait_for(|count| is_small || number < count + OPENED_AHEAD).await) };
-        let task = tokio::spawn(async move {
-            let wanted = group.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
-            let opened =
-                shared.fetcher.chunks_in_turn(group.stripe, group.start..group.end, wanted, lead, turn).await?;
-            let parts = opened.iter().zip(&group.chunks);
-            parts.map(|(plain, (_, _, from, to))| cut(plain, *from, *to)).collect()
-        });
-        Task(task)
+        Task(tokio::spawn(async move { group.read(&shared, lead, turn).await }))
     }
 }

@@ -190,7 +190,8 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
     }
     done.blocks = stripes.len() as u64;
     let kept = &present & &stripes;
-    let damaged = update.damaged(&kept, verifies_all, &footprint, &mut done).await?;
+    let partial = &update.on_disk(PASS_DEADLINE, CopyFolder::partial_stripes).await? & &kept;
+    let damaged = &update.damaged(&(&kept - &partial), verifies_all, &footprint, &mut done).await? | &partial;
     let wanted = &(&stripes - &kept) | &damaged;
     let unneeded = &present - &stripes;
     // This comes first, as it may make the room for the rest.
@@ -334,7 +335,10 @@ impl Update<'_> {
                 Some(bytes) => {
                     (done.fetched, done.fetched_bytes, failed) = (done.fetched + 1, done.fetched_bytes + bytes, 0)
                 }
-                None if self.is_lost(stripe).await => _ = lost.insert(stripe),
+                None if self.is_lost(stripe).await => {
+                    lost.insert(stripe);
+                    self.fetch_remains(stripe).await?;
+                }
                 None => failed += 1,
             }
             Progress::add(&self.progress.bytes_read, footprint.bytes_in(&stripe));
@@ -357,6 +361,13 @@ impl Update<'_> {
             let missing = cluster.missing_among_present(&[stripe]).await;
             missing.stripes.get(&stripe).is_some_and(|lacking| lacking.unwrap_or(1) > missing.silent.len())
         }
+    }
+
+    /// Copies the blocks of a lost stripe that can still be decoded.
+    async fn fetch_remains(&self, stripe: StripeId) -> Result<(), UpdateError> {
+        let blocks = self.session.cluster().read_remains(stripe).await;
+        let Some((header, blocks)) = blocks.filter(|(_, blocks)| !blocks.is_empty()) else { return Ok(()) };
+        self.on_disk(STRIPE_DEADLINE, move |copy| copy.store_partial(&header, &blocks)).await
     }
 
     /// Returns the stripe's bytes, or `None` if it cannot be had now.

@@ -1,5 +1,5 @@
-//! Repairs that need no other node. Lost shards get tombstones, so that peers rebuild them, and the file that names the
-//! store is rewritten. Nothing readable is removed.
+//! Repairs that need no other node. Damaged shards are marked, so that peers rebuild them, and the file that names the
+//! store is rewritten. Nothing readable is removed: the node goes on serving a damaged shard's intact blocks.
 
 use std::sync::Arc;
 

@@ -309,6 +309,9 @@ fn a_repair_gives_up_what_is_lost_names_the_store_and_ends() {
     let store = open(&disk);
     assert!(store.verify(keys[0]).is_ok());
     assert!(matches!(store.verify(keys[1]), Err(StoreError::NotFound)));
+    let kept = store.read_damaged(keys[1], 0..0).unwrap();
+    assert_eq!(kept.tree.check_range(0, &kept.data).map_err(|mismatch| mismatch.block), Err(0));
+    assert_eq!(kept.tree.check_range(1 << 16, &kept.data[1 << 16..]), Ok(()), "the other blocks are kept");
     assert_eq!(put(&store, 2, 300_000), keys[1]);
 }
 

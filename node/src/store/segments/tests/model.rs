@@ -266,6 +266,10 @@ impl World {
                 }
             }
             _ => {
+                // Torn writes and flipped bits leave damaged shards. Deleting one must not affect a shard that is held.
+                if self.store().delete_damaged(key).is_ok_and(|was_damaged| was_damaged) {
+                    assert!(known.now.is_none() || self.corrupting, "seed {}: {key:?} was held", self.seed);
+                }
                 let _ = self.store().retry_unreadable();
                 self.store().index_segments(2);
             }

@@ -1,4 +1,4 @@
-//! Applies random calls to the store and to a map. Without faults, the two must agree.
+//! Applies random calls to the store and to a map. Without faults but rot, the two must agree.
 //!
 //! A failing sequence is shrunk to the shortest one that still fails.
 
@@ -35,6 +35,10 @@ enum Call {
     Read(Name),
     ReadRange(Name, u64, u64),
     Verify(Name),
+    /// The first block of a shard rots, and the store finds that out.
+    Rot(Name),
+    DeleteDamaged(Name),
+    TrashDamaged(Name, u64),
     Trash(Name, u64),
     Revive(Name),
     Complete(Name),
@@ -59,6 +63,9 @@ fn call() -> impl Strategy<Value = Call> {
         2 => name().prop_map(Call::Read),
         2 => (name(), any::<u64>(), any::<u64>()).prop_map(|(name, from, to)| Call::ReadRange(name, from, to)),
         1 => name().prop_map(Call::Verify),
+        3 => name().prop_map(Call::Rot),
+        1 => name().prop_map(Call::DeleteDamaged),
+        1 => (name(), 0..TIMES).prop_map(|(name, since)| Call::TrashDamaged(name, since)),
         4 => (name(), 0..TIMES).prop_map(|(name, since)| Call::Trash(name, since)),
         1 => name().prop_map(Call::Revive),
         2 => (name(), 0..5_u64).prop_map(|(name, sweep)| Call::Hold(name, sweep)),
@@ -79,6 +86,10 @@ struct Pair {
     disk: FaultyDisk,
     store: Option<SegmentStore>,
     shards: BTreeMap<ShardKey, Held>,
+    damaged: BTreeMap<ShardKey, Held>,
+    /// The shards that have rotted since the store was opened, and whether any ever has.
+    rotted: u64,
+    has_rotted: bool,
     heads: BTreeMap<[u8; 32], Vec<u8>>,
 }
 
@@ -98,7 +109,15 @@ fn plain<T>(outcome: Result<T, StoreError>) -> Result<T, &'static str> {
 impl Pair {
     fn new() -> Self {
         let disk = double(1);
-        let mut pair = Self { disk, store: None, shards: BTreeMap::new(), heads: BTreeMap::new() };
+        let mut pair = Self {
+            disk,
+            store: None,
+            shards: BTreeMap::new(),
+            damaged: BTreeMap::new(),
+            rotted: 0,
+            has_rotted: false,
+            heads: BTreeMap::new(),
+        };
         pair.open();
         pair
     }
@@ -106,7 +125,25 @@ impl Pair {
     fn open(&mut self) {
         self.store = None;
         self.store = Some(SegmentStore::open(Arc::new(self.disk.clone()), options(SEGMENT)).unwrap());
-        assert!(self.store().found().is_whole());
+        self.rotted = 0;
+        assert!(self.store().found().is_whole() || self.has_rotted);
+        // Rot in an unsealed segment looks like a lost record, so the store has revived its trash.
+        for (key, held) in &self.shards {
+            if let ShardState::Trash { since_ms } = held.state
+                && self.has_rotted
+            {
+                self.store().trash(*key, since_ms).unwrap();
+            }
+        }
+    }
+
+    fn rot(&mut self, key: ShardKey) {
+        let Some(held) = self.shards.remove(&key) else { return };
+        damaged::flip(&self.disk, self.store(), key, 0);
+        assert!(matches!(self.store().verify(key), Err(StoreError::Corrupt(_))));
+        self.damaged.insert(key, held);
+        self.rotted += 1;
+        self.has_rotted = true;
     }
 
     fn store(&self) -> &SegmentStore {
@@ -136,6 +173,7 @@ impl Pair {
             known.map_or(fresh, |held| Held { state: ShardState::Live, touched: held.touched.max(touched), ..*held });
         assert_eq!(plain(outcome), Ok(known.is_none()));
         self.shards.insert(key_of(name), expected);
+        self.damaged.remove(&key_of(name));
     }
 
     fn read(&mut self, name: Name, range: Range<u64>) {
@@ -169,6 +207,16 @@ impl Pair {
             Call::Verify(name) => {
                 let expected = self.shards.get(&key_of(name)).map(|held| u64::from(held.len)).ok_or("not found");
                 assert_eq!(plain(self.store().verify(key_of(name))), expected);
+            }
+            Call::Rot(name) => self.rot(key_of(name)),
+            Call::DeleteDamaged(name) => {
+                let was_damaged = self.damaged.remove(&key_of(name)).is_some();
+                assert_eq!(plain(self.store().delete_damaged(key_of(name))), Ok(was_damaged));
+            }
+            Call::TrashDamaged(name, since_ms) => {
+                let state = ShardState::Trash { since_ms };
+                self.store().set_damaged_state(key_of(name), state).unwrap();
+                self.damaged.entry(key_of(name)).and_modify(|held| held.state = state);
             }
             Call::Trash(name, since_ms) => {
                 let outcome = plain(self.store().trash(key_of(name), since_ms));
@@ -254,12 +302,18 @@ impl Pair {
         assert_eq!(store.stripes(None, usize::MAX), stripes);
         assert_eq!(store.trashed_by(TIMES, None, usize::MAX), self.expired(TIMES));
         let live = self.shards.values().filter(|held| held.state == ShardState::Live).count();
-        assert_eq!((store.usage().shards, store.usage().damaged), (live as u64, 0));
+        assert_eq!((store.usage().shards, store.usage().damaged == 0), (live as u64, self.damaged.is_empty()));
+        assert_eq!(store.damaged_keys(None, usize::MAX), Vec::from_iter(self.damaged.keys().copied()));
+        for (key, held) in &self.damaged {
+            assert!(store.damaged(&key.stripe).contains(held));
+            let (_, shards) = STRIPES.iter().find(|(header, _)| header.id() == key.stripe).unwrap();
+            assert!(store.read_damaged(*key, 0..0).unwrap().data[1..] == shards[key.index][1..]);
+        }
         assert_eq!(store.kept_keys(Kind::Head), self.heads.keys().copied().collect::<Vec<_>>());
         for (vault, payload) in &self.heads {
             assert_eq!(store.kept(Kind::Head, *vault).unwrap(), payload);
         }
-        assert_eq!((store.lost(), store.failures()), (0, 0));
+        assert_eq!((store.lost(), store.failures()), (self.rotted, 0));
         store.with_table(Table::check);
     }
 }

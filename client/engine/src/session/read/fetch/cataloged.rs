@@ -150,7 +150,7 @@ impl Fetcher {
         let (stripe, start) = (run.first()?.stripe, run.first()?.range().start);
         let end = run.iter().map(|at| at.range().end).max()?;
         // A read that has to find the header would also fetch a block that is of no use here.
-        if start >= BLOCK_LEN as u64 && self.failure_of(&stripe).is_none() {
+        if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.header(stripe).await.ok()?;
         }
         let (bytes, mut objects) = (self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?, Vec::new());

@@ -1,0 +1,240 @@
+//! Looks after this node's damaged shards, which count as missing but still serve their intact blocks.
+//!
+//! While k shards of the stripe are intact, ordinary repair replaces a damaged one, and this loop only deletes it
+//! afterwards. With fewer, each holder rebuilds its own shard row by row, from the intact blocks of all the others. So
+//! no leader is needed, and only the damaged rows cross the network.
+
+mod rows;
+mod sources;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::blocks::BlockTree;
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::SignedHeader;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::rows::RowRebuild;
+use self::sources::{Source, SourceState};
+use super::challenge::{ask_to_check, challenge_by};
+use super::notify;
+use crate::core::Core;
+use crate::membership::View;
+use crate::metrics::label::AuditResult;
+use crate::policy::agenda::BATCH;
+use crate::store::{Held, ShardKey, ShardState, StoreError, VaultTag};
+use crate::vaults::sweeps::followed::Fate;
+
+/// Bounds of the pause between two passes. It doubles while nothing changes.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(15);
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// How long a rebuild that found too few blocks is not repeated with the same sources.
+const RETRY_AFTER: Duration = Duration::from_secs(6 * 3600);
+
+/// Most shards that one pass visits. All of a disk that has gone away are unreadable.
+const PASS_SHARDS: usize = 16_384;
+
+/// Most failed rebuilds remembered.
+const REMEMBERED: usize = 16_384;
+
+/// A rebuild in which every source answered, and a row still had fewer than k intact blocks.
+struct FailedRebuild {
+    sources: Vec<Source>,
+    at: Instant,
+}
+
+struct DamagedShardRepair<'a> {
+    core: &'a Arc<Core>,
+    failed: BTreeMap<ShardKey, FailedRebuild>,
+    /// The next pass begins after this shard.
+    after: Option<ShardKey>,
+}
+
+/// Rebuilds and deletes damaged shards until `stop` is set.
+pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+    let mut repair = DamagedShardRepair { core: &core, failed: BTreeMap::new(), after: None };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = repair.run() => {}
+    }
+}
+
+/// Whether an acknowledged stripe that its vault needs cannot do without a damaged shard of this node.
+pub(super) async fn is_any_needed(core: &Core) -> bool {
+    let view = core.membership.view();
+    for keys in core.store.damaged_keys(None, usize::MAX).chunks(BATCH) {
+        for (key, sources) in keys.iter().zip(sources::find(core, &view, keys).await) {
+            let is_needed = |held: &Held| {
+                (held.complete || core.inventory.lists(held.vault, &key.stripe))
+                    && core.sweeps.fate_of_damaged(&key.stripe, held) == Fate::Needed
+                    && !has_k_intact(held, &sources)
+            };
+            if core.store.damaged(&key.stripe).iter().any(is_needed) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+fn has_k_intact(held: &Held, sources: &[Source]) -> bool {
+    let intact = sources.iter().filter(|source| source.state == SourceState::Live);
+    BTreeSet::from_iter(intact.map(|source| source.index)).len() >= held.scheme.k()
+}
+
+impl DamagedShardRepair<'_> {
+    async fn run(&mut self) {
+        let mut pause = SHORTEST_PAUSE;
+        let mut next_pass = Instant::now();
+        let mut last_seen = None;
+        loop {
+            tokio::time::sleep(SHORTEST_PAUSE).await;
+            let damaged_bytes = self.core.store.usage().damaged;
+            if damaged_bytes == 0 {
+                last_seen = None;
+                continue;
+            }
+            let seen = Some((damaged_bytes, self.core.membership.view().up.clone()));
+            if seen != last_seen {
+                pause = SHORTEST_PAUSE;
+            } else if Instant::now() < next_pass {
+                continue;
+            }
+            last_seen = seen;
+            if let Err(error) = self.pass().await {
+                tracing::error!(%error, "a damaged shard can be neither replaced nor deleted");
+            }
+            next_pass = Instant::now() + pause;
+            pause = LONGEST_PAUSE.min(2 * pause);
+        }
+    }
+
+    /// Visits the damaged shards. A failure does not keep the others waiting; the last one is returned.
+    async fn pass(&mut self) -> Result<(), StoreError> {
+        let core = self.core;
+        self.failed.retain(|_, failed| failed.at.elapsed() < RETRY_AFTER);
+        let after = self.after;
+        let keys = core.blocking(move |core| core.store.damaged_keys(after, PASS_SHARDS)).await?;
+        self.after = keys.get(PASS_SHARDS - 1).copied();
+        let mut result = Ok(());
+        for keys in keys.chunks(BATCH) {
+            let view = core.membership.view();
+            for (key, sources) in keys.iter().zip(sources::find(core, &view, keys).await) {
+                result = self.visit(&view, *key, sources).await.and(result);
+            }
+        }
+        result
+    }
+
+    async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
+        let core = self.core;
+        let shards = core.store.damaged(&key.stripe);
+        let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
+        let fate = core.sweeps.fate_of_damaged(&key.stripe, &held);
+        self.record_fate(key, &held, fate != Fate::Needed).await?;
+        let is_condemned = fate == Fate::Condemned;
+        // An unreadable shard stays, as its disk may come back. So does all on a node that is cut off from the others.
+        let may_delete = view.majority() && core.store.with_table(|table| table.damaged_entry(&key).is_some());
+        if may_delete
+            && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
+        {
+            return core.blocking(move |core| core.store.delete_damaged(key)).await?.map(drop);
+        }
+        if is_condemned || has_k_intact(&held, &sources) {
+            return Ok(());
+        }
+        if self.failed.get(&key).is_some_and(|failed| failed.sources == sources) {
+            return Ok(());
+        }
+        self.rebuild(view, key, held, sources).await
+    }
+
+    /// Notes since when the shard's vault has no longer needed it.
+    async fn record_fate(&self, key: ShardKey, held: &Held, is_left_out: bool) -> Result<(), StoreError> {
+        let state = match held.state {
+            ShardState::Live if is_left_out => ShardState::Trash { since_ms: self.core.running_ms() },
+            ShardState::Trash { .. } if !is_left_out => ShardState::Live,
+            _ => return Ok(()),
+        };
+        self.core.blocking(move |core| core.store.set_damaged_state(key, state)).await?
+    }
+
+    /// Whether the shard has been left out for as long as an intact one would stay: its vault's delay, and the trash.
+    fn has_expired(&self, view: &View, held: &Held) -> bool {
+        let ShardState::Trash { since_ms } = held.state else { return false };
+        let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
+        let delay = vault.and_then(|vault| view.table.charter(&vault)).map(|charter| charter.delay).unwrap_or_default();
+        Duration::from_millis(self.core.running_ms().saturating_sub(since_ms)) >= delay + self.core.config.trash_time
+    }
+
+    /// Whether another node has verified all of its own copy, and proves that it holds it.
+    async fn is_replaced(&self, view: &View, key: ShardKey, sources: &[Source]) -> bool {
+        let core = self.core;
+        for copy in sources.iter().filter(|source| source.index == key.index && source.state == SourceState::Live) {
+            if ask_to_check(core, view, key.stripe, copy.node, key.index).await
+                && let Some(header) = sources::header(core, view, key, sources).await
+                && challenge_by(core, view, &header, copy.node, key.index).await == AuditResult::Passed
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn rebuild(
+        &mut self,
+        view: &View,
+        key: ShardKey,
+        held: Held,
+        sources: Vec<Source>,
+    ) -> Result<(), StoreError> {
+        let core = self.core;
+        let Some(header) = sources::header(core, view, key, &sources).await else { return Ok(()) };
+        let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
+        let mut rows = RowRebuild::new(header.clone(), key.index);
+        let mut have_all_answered = true;
+        for source in [own].iter().chain(&sources) {
+            for range in rows.wanted_from(source.index) {
+                let Some(blocks) = sources::fetch(core, view, key.stripe, source, range).await else {
+                    have_all_answered = false;
+                    break;
+                };
+                rows = core.executor.run(move || rows.with(&blocks)).await.map_err(std::io::Error::other)?;
+            }
+        }
+        let Some((shard, tree)) = core.executor.run(move || rows.finish()).await.map_err(std::io::Error::other)? else {
+            tracing::warn!(stripe = %key.stripe, index = key.index, "too few intact blocks to rebuild a damaged shard");
+            if have_all_answered && self.failed.len() < REMEMBERED {
+                self.failed.insert(key, FailedRebuild { sources, at: Instant::now() });
+            }
+            return Ok(());
+        };
+        self.store(header, held, shard, tree).await?;
+        self.announce(view, key.stripe, &sources).await;
+        Ok(())
+    }
+
+    async fn store(&self, header: SignedHeader, held: Held, shard: Bytes, tree: BlockTree) -> Result<(), StoreError> {
+        let stored = self.core.blocking(move |core| {
+            let key = ShardKey { stripe: header.id(), index: held.index };
+            core.store.put(&header, key.index, &shard, &tree, held.touched.max(core.sweeps.touched(&key.stripe)))?;
+            core.metrics.repaired_shards.inc();
+            core.metrics.repaired_bytes.inc_by(shard.len() as u64);
+            tracing::info!(stripe = %key.stripe, index = key.index, "a damaged shard was rebuilt row by row");
+            if held.complete { core.store.set_complete(key) } else { Ok(()) }
+        });
+        stored.await?
+    }
+
+    async fn announce(&self, view: &View, stripe: StripeId, sources: &[Source]) {
+        self.core.alerts.add(stripe);
+        let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);
+        notify::rebuilt_here(self.core, view, stripe, others.collect()).await;
+    }
+}

@@ -1,0 +1,142 @@
+//! Finds the shards, intact or damaged, from which a damaged shard can be rebuilt, and reads from them.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader};
+use potluck_proto::wire::{self, reply, request};
+
+use super::rows::Blocks;
+use crate::core::Core;
+use crate::membership::View;
+use crate::policy::budget::shard_cost;
+use crate::repair::poll;
+use crate::repair::rebuild::deadline;
+use crate::store::{Check, ShardKey, ShardState};
+
+/// How far a source can be relied on, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SourceState {
+    Live,
+    /// It is in the trash, or its holder's claims do not count.
+    Uncounted,
+    Damaged,
+}
+
+/// A shard that a node claims to have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Source {
+    pub(super) state: SourceState,
+    pub(super) node: NodeId,
+    pub(super) index: usize,
+}
+
+/// For each of these damaged shards, all other shards of its stripe on the nodes that answer, best first.
+pub(super) async fn find(core: &Core, view: &View, keys: &[ShardKey]) -> Vec<Vec<Source>> {
+    let mut found = Vec::from_iter(keys.iter().map(|key| local(core, view.me, *key)));
+    let stripes = Vec::from_iter(keys.iter().map(|key| key.stripe));
+    let mut distrusted = BTreeSet::from_iter(view.evicted());
+    let nodes = BTreeSet::from_iter(view.others_up().chain(distrusted.iter().copied()));
+    distrusted.extend(core.scores.excluded());
+    let mut replies = poll::ask_each(core, view, nodes.into_iter().map(|node| (node, stripes.clone())));
+    while let Some((node, _, reply)) = replies.next().await {
+        let live = if distrusted.contains(&node) { SourceState::Uncounted } else { SourceState::Live };
+        for (sources, holding) in found.iter_mut().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
+            let claims = [
+                (live, holding.live),
+                (SourceState::Uncounted, holding.trash),
+                (SourceState::Damaged, holding.damaged),
+            ];
+            for (state, indices) in claims {
+                let indices = indices.into_iter().map(|index| index as usize).filter(|index| *index < SHARDS_LIMIT);
+                sources.extend(indices.map(|index| Source { state, node, index }));
+            }
+        }
+    }
+    found.into_iter().map(Vec::from_iter).collect()
+}
+
+fn local(core: &Core, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
+    let mut sources = BTreeSet::new();
+    for held in core.store.held(&key.stripe) {
+        let state = if held.state == ShardState::Live { SourceState::Live } else { SourceState::Uncounted };
+        sources.insert(Source { state, node, index: held.index });
+    }
+    for held in core.store.damaged(&key.stripe).into_iter().filter(|held| held.index != key.index) {
+        sources.insert(Source { state: SourceState::Damaged, node, index: held.index });
+    }
+    sources
+}
+
+/// The stripe's header, from this node if it has an intact one.
+pub(super) async fn header(core: &Arc<Core>, view: &View, key: ShardKey, sources: &[Source]) -> Option<SignedHeader> {
+    let own =
+        core.blocking(move |core| core.store.header_of_damaged(key).or_else(|| core.store.header(&key.stripe).ok()));
+    if let Ok(Some(header)) = own.await {
+        return Some(header);
+    }
+    for source in sources.iter().filter(|source| source.node != view.me) {
+        let call = wire::GetShard { header_only: true, ..get_shard(key.stripe, source, &(0..1)) };
+        if let Some((reply, _)) = call_peer(core, view, source.node, call).await
+            && let Ok(header) = SignedHeader::decode_known(reply.header, &key.stripe)
+        {
+            return Some(header);
+        }
+    }
+    None
+}
+
+/// Reads whole blocks of a shard without verifying them. `None` if its holder does not deliver.
+pub(super) async fn fetch(
+    core: &Arc<Core>,
+    view: &View,
+    stripe: StripeId,
+    source: &Source,
+    range: Range<u64>,
+) -> Option<Blocks> {
+    let index = source.index;
+    let offset = range.start;
+    core.pace_for(shard_cost((range.end - range.start) as usize), true).await;
+    if source.node == view.me {
+        let key = ShardKey { stripe, index };
+        let read = core.blocking(move |core| {
+            core.store.peek(key, range.clone(), Check::Reader).or_else(|_| core.store.read_damaged(key, range))
+        });
+        let read = read.await.ok()?.ok()?;
+        return Some(Blocks { index, offset, tree: Bytes::copy_from_slice(read.tree.as_bytes()), data: read.data });
+    }
+    let (reply, data) = call_peer(core, view, source.node, get_shard(stripe, source, &range)).await?;
+    core.metrics.repair_read_bytes.inc_by(data.len() as u64);
+    Some(Blocks { index, offset, tree: reply.chaining_values, data })
+}
+
+fn get_shard(stripe: StripeId, source: &Source, range: &Range<u64>) -> wire::GetShard {
+    wire::GetShard {
+        stripe: Bytes::copy_from_slice(stripe.as_bytes()),
+        index: Some(source.index as u32),
+        offset: range.start,
+        length: range.end - range.start,
+        header_only: false,
+    }
+}
+
+async fn call_peer(
+    core: &Core,
+    view: &View,
+    node: NodeId,
+    call: wire::GetShard,
+) -> Option<(wire::GetShardReply, Bytes)> {
+    let deadline = deadline(call.length as usize);
+    match core.endpoint.call(&view.peer(&node)?, request::Kind::GetShard(call), Vec::new(), deadline).await {
+        Ok((reply::Kind::GetShard(reply), data)) => Some((reply, data)),
+        Ok(_) => None,
+        Err(error) => {
+            tracing::debug!(from = %node.short(), %error, "blocks of a shard could not be fetched");
+            None
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Reads what is left of damaged and unreadable shards, and drops them once they are no longer needed.
+//!
+//! One bad sector spoils one block of 64 KiB. The shard counts as missing, but its other blocks may be the only way to
+//! decode their rows. No payload is verified here: the reader checks each block against the stripe's header.
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use potluck_proto::blocks::{self, BLOCK_LEN, BlockTree};
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::SignedHeader;
+
+use super::format::{Kind, RECORD_LEN, RecordHeader};
+use super::log::{Job, lock};
+use super::reading::LOOKUPS;
+use super::table::Entry;
+use super::{SegmentStore, name_of, state_header};
+use crate::store::{Held, ShardKey, ShardRead, ShardState, StoreError};
+
+/// The tombstone that marks a shard as damaged, and records its state.
+pub(super) fn tombstone(key: ShardKey, held: &Held) -> RecordHeader {
+    let header = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8) };
+    state_header(header, held)
+}
+
+/// Where the parts of a shard's record are in its segment, according to the table.
+pub(super) struct Places {
+    pub(super) stripe_and_tree: Range<u64>,
+    pub(super) payload: Range<u64>,
+}
+
+impl Places {
+    pub(super) fn of(entry: &Entry) -> Self {
+        let stripe = entry.place.offset + RECORD_LEN as u64;
+        let payload = entry.place.offset + entry.payload_at();
+        Self {
+            stripe_and_tree: stripe..stripe + u64::from(entry.header_len + entry.tree_len),
+            payload: payload..payload + u64::from(entry.held.len),
+        }
+    }
+}
+
+/// The parts of a damaged record's front that match their hashes.
+#[derive(Default)]
+struct IntactFront {
+    header: Option<SignedHeader>,
+    tree: Option<BlockTree>,
+}
+
+impl SegmentStore {
+    /// The damaged and the unreadable shards of a stripe. [`SegmentStore::held`] omits them.
+    #[must_use]
+    pub fn damaged(&self, stripe: &StripeId) -> Vec<Held> {
+        lock(&self.table).impaired(stripe).iter().map(|entry| entry.held).collect()
+    }
+
+    /// Up to `limit` damaged or unreadable shards, in order and starting after `after`.
+    #[must_use]
+    pub fn damaged_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
+        let mut keys = Vec::from_iter(lock(&self.table).impaired_keys().filter(|key| Some(*key) > after));
+        keys.sort_unstable();
+        keys.truncate(limit);
+        keys
+    }
+
+    /// The stripe's header from a damaged or unreadable shard, if that part is intact.
+    #[must_use]
+    pub fn header_of_damaged(&self, key: ShardKey) -> Option<SignedHeader> {
+        self.intact_front(key, &self.impaired_entry(key)?).header
+    }
+
+    /// Reads a range of a damaged or unreadable shard, widened to whole blocks; an empty range is the whole shard.
+    /// Blocks that the disk cannot read come back as zeros, and a damaged stripe header as an empty one.
+    pub fn read_damaged(&self, key: ShardKey, range: Range<u64>) -> Result<ShardRead, StoreError> {
+        for _ in 0..LOOKUPS {
+            let entry = self.impaired_entry(key).ok_or(StoreError::NotFound)?;
+            let len = u64::from(entry.held.len);
+            if range.end > len || range.start > range.end {
+                return Err(StoreError::Range);
+            }
+            let wide = if range.is_empty() { 0..len } else { blocks::widen(range.start, range.end - range.start, len) };
+            let read = self.read_impaired(key, &entry, wide);
+            // Compaction may have moved the shard and removed its segment meanwhile.
+            if self.impaired_entry(key).is_none_or(|now| now.place == entry.place) {
+                return read.map_err(|error| StoreError::Unreadable(error.to_string()));
+            }
+        }
+        Err(StoreError::Unreadable("it moved each time it was looked for".into()))
+    }
+
+    /// Records whether a damaged shard's vault still needs it. Does nothing for any other shard.
+    pub fn set_damaged_state(&self, key: ShardKey, state: ShardState) -> Result<(), StoreError> {
+        self.append_for_damaged(key, |held| tombstone(key, &Held { state, ..held })).map(drop)
+    }
+
+    /// Deletes a damaged shard, and returns whether there was one. The store does not check that it was replaced.
+    pub fn delete_damaged(&self, key: ShardKey) -> Result<bool, StoreError> {
+        self.append_for_damaged(key, |_| RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8))
+    }
+
+    fn append_for_damaged(&self, key: ShardKey, record: impl FnOnce(Held) -> RecordHeader) -> Result<bool, StoreError> {
+        // The lock keeps a put out, whose shard the tombstone would cover.
+        let _claim = self.locks.claim(name_of(key));
+        let Some(entry) = lock(&self.table).damaged_entry(&key) else { return Ok(false) };
+        self.check_space_for_words(Kind::Delete)?;
+        let job = Job::new(&*self.disk, record(entry.held), &[], &[], &[]);
+        self.log.append(job).map_err(|error| self.append_failed(error))?;
+        Ok(true)
+    }
+
+    fn impaired_entry(&self, key: ShardKey) -> Option<Entry> {
+        lock(&self.table).impaired(&key.stripe).into_iter().find(|entry| entry.held.index == key.index)
+    }
+
+    fn read_impaired(&self, key: ShardKey, entry: &Entry, range: Range<u64>) -> io::Result<ShardRead> {
+        let segment = entry.place.segment;
+        let payload = Places::of(entry).payload;
+        let IntactFront { header, tree } = self.intact_front(key, entry);
+        let header = header.map(|header| header.bytes().clone()).unwrap_or_default();
+        let offset = range.start;
+        if let Some(tree) = tree {
+            let data = self.read_blocks(segment, payload.start + range.start..payload.start + range.end);
+            return Ok(ShardRead { header, tree, offset, data });
+        }
+        // The damage is in the front, so the payload is probably intact, and gives the chaining values again.
+        let whole = self.read_padded(segment, payload)?;
+        let data = whole.slice(range.start as usize..range.end as usize);
+        Ok(ShardRead { header, tree: blocks::chaining_values(&whole), offset, data })
+    }
+
+    fn intact_front(&self, key: ShardKey, entry: &Entry) -> IntactFront {
+        let Ok(mut stripe) = self.read_padded(entry.place.segment, Places::of(entry).stripe_and_tree) else {
+            return IntactFront::default();
+        };
+        let tree = stripe.split_off(entry.header_len as usize);
+        // A copy, so that a cached header does not pin the disk's buffer.
+        let header = SignedHeader::decode_known(Bytes::copy_from_slice(&stripe), &key.stripe).ok();
+        let root = header.as_ref().and_then(|header| header.shards.get(key.index));
+        let tree = BlockTree::from_bytes(&tree, entry.held.len.into()).ok().filter(|tree| Some(&tree.root()) == root);
+        IntactFront { header, tree }
+    }
+
+    /// Reads whole blocks of a payload, with zeros in place of those that the disk cannot read.
+    fn read_blocks(&self, segment: u64, range: Range<u64>) -> Bytes {
+        self.read_padded(segment, range.clone()).unwrap_or_else(|_| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            for (block, start) in bytes.chunks_mut(BLOCK_LEN).zip(range.step_by(BLOCK_LEN)) {
+                if let Ok(read) = self.read_padded(segment, start..start + block.len() as u64) {
+                    block.copy_from_slice(&read);
+                }
+            }
+            bytes.into()
+        })
+    }
+
+    /// Reads a range of a segment, with zeros beyond the end of a truncated file.
+    pub(super) fn read_padded(&self, segment: u64, range: Range<u64>) -> io::Result<Bytes> {
+        let len = (range.end - range.start) as usize;
+        let bytes = self.files.get(&*self.disk, segment)?.read_at(range)?;
+        if bytes.len() == len {
+            return Ok(bytes);
+        }
+        let mut padded = Vec::from(bytes);
+        padded.resize(len, 0);
+        Ok(padded.into())
+    }
+}

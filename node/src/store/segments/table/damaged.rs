@@ -1,0 +1,107 @@
+//! The damaged shards whose records the table keeps for their intact blocks.
+//!
+//! Such a shard is not held, and its record is listed as dead, so its tombstone stays. But the record's bytes count as
+//! live, so compaction copies them. A put of the shard ends this state, and so does an ordinary tombstone.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use potluck_proto::id::StripeId;
+
+use super::{Entry, Table, key_of};
+use crate::store::ShardKey;
+use crate::store::segments::format::RecordHeader;
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct DamagedShards {
+    pub(super) entries: BTreeMap<ShardKey, Entry>,
+    /// Bytes of their records.
+    pub(super) bytes: u64,
+}
+
+impl Table {
+    /// Looks up a damaged shard.
+    #[must_use]
+    pub fn damaged_entry(&self, key: &ShardKey) -> Option<Entry> {
+        self.damaged.entries.get(key).copied()
+    }
+
+    /// The damaged and the unreadable shards of a stripe.
+    pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<Entry> {
+        if self.usage().damaged == 0 {
+            return Vec::new();
+        }
+        let first = ShardKey { stripe: *stripe, index: 0 };
+        let damaged = self.damaged.entries.range(first..).take_while(|(key, _)| key.stripe == *stripe);
+        let held = self.shards.from(Bound::Included(first)).take_while(|shard| shard.stripe == *stripe);
+        let unreadable = held.filter(|shard| !shard.is_readable()).filter_map(|shard| self.unpack(shard));
+        damaged.map(|(_, entry)| *entry).chain(unreadable).collect()
+    }
+
+    /// The keys of all damaged and unreadable shards.
+    pub(in crate::store) fn impaired_keys(&self) -> impl Iterator<Item = ShardKey> {
+        self.damaged.entries.keys().copied().chain(self.unreadable())
+    }
+
+    pub(super) fn damaged_in(&self, segment: u64) -> impl Iterator<Item = ShardKey> {
+        self.damaged.entries.iter().filter(move |(_, entry)| entry.place.segment == segment).map(|(key, _)| *key)
+    }
+
+    /// Keeps the record of a shard that is no longer held.
+    pub(in crate::store) fn keep_damaged(&mut self, key: ShardKey, entry: Entry) {
+        self.remove_damaged(&key);
+        self.more(entry.place.segment, entry.extent());
+        self.damaged.bytes += entry.extent();
+        self.damaged.entries.insert(key, Entry { said: None, unreadable: false, ..entry });
+    }
+
+    pub(super) fn remove_damaged(&mut self, key: &ShardKey) {
+        if let Some(entry) = self.damaged.entries.remove(key) {
+            self.less(entry.place.segment, entry.extent());
+            self.damaged.bytes -= entry.extent();
+        }
+    }
+
+    /// Forgets a damaged shard if its record is in `segment`, whose file is gone.
+    pub(in crate::store) fn forget_damaged_in(&mut self, key: &ShardKey, segment: u64) {
+        if self.damaged_entry(key).is_some_and(|entry| entry.place.segment == segment) {
+            self.remove_damaged(key);
+        }
+    }
+
+    /// Applies compaction's copy of a damaged shard. It never replaces a shard that is held, or revives a deleted one.
+    pub(super) fn apply_damaged_copy(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        self.bury(key, header.generation, header.segment);
+        let is_deleted = self.tombs.get(&key).is_some_and(|tomb| !tomb.damaged && tomb.generation >= header.generation);
+        if !is_deleted
+            && self.entry(&key).is_none()
+            && let Some(entry) = Entry::of(header, self.trash_ms)
+        {
+            self.keep_damaged(key, entry);
+        }
+    }
+
+    /// Applies a shard record that failed verification at startup. It may be a torn write, so any earlier record of the
+    /// shard is preferred.
+    pub(in crate::store) fn apply_unverified(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        self.add_record(header);
+        if self.damaged_entry(&key).is_some() {
+            self.bury(key, header.generation, header.segment);
+        } else {
+            self.apply_damaged_copy(header);
+        }
+    }
+
+    /// A tombstone with the flag `damaged` has the state of the damaged shard. Any other deletes it.
+    pub(super) fn apply_tombstone_to_damaged(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        let covered = self.damaged.entries.get_mut(&key).filter(|entry| entry.generation <= header.generation);
+        match covered {
+            Some(entry) if header.damaged => entry.tell(header, self.trash_ms),
+            Some(_) => self.remove_damaged(&key),
+            None => {}
+        }
+    }
+}

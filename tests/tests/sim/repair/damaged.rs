@@ -1,0 +1,155 @@
+//! Damaged shards count as missing, and still give their intact blocks to readers and to repair.
+
+use std::collections::BTreeMap;
+
+use potluck::cluster::ReadError;
+use potluck_node::config::Settings;
+use potluck_node::store::{Check, ShardKey};
+use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::human::Span;
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::Scheme;
+use potluck_tests::cluster::{SimCluster, quick};
+use potluck_tests::shards::{Writer, ready, told_indices, whole};
+use potluck_tests::sim::{self, NetConfig};
+use potluck_tests::vaults::{create, noise, prune, remove, store};
+
+use super::{LIMIT, count};
+use crate::{seconds, seed};
+
+/// Rows of the stripes here.
+const ROWS: u64 = 4;
+
+const BLOCK: u64 = BLOCK_LEN as u64;
+
+fn scheme() -> Scheme {
+    Scheme::new(2, 2).unwrap()
+}
+
+/// A cluster with one stripe that is known to be complete.
+async fn one_stripe(network: sim::Network, nodes: usize) -> (SimCluster, Writer, StripeId) {
+    let (cluster, mut writer) = ready(network, seed(), nodes, nodes, quick()).await;
+    let (stripe, _) = writer.put(scheme(), (2 * ROWS * BLOCK) as usize).await.unwrap();
+    let is_complete =
+        |cluster: &SimCluster| (0..nodes).flat_map(|number| cluster.store(number).held(&stripe)).all(|it| it.complete);
+    cluster.until("the stripe is proved", seconds(900), is_complete).await.unwrap();
+    (cluster, writer, stripe)
+}
+
+fn holder(cluster: &SimCluster, key: ShardKey) -> usize {
+    let holds = |number: &usize| cluster.store(*number).held(&key.stripe).iter().any(|held| held.index == key.index);
+    (0..cluster.len()).find(holds).unwrap()
+}
+
+/// Spoils one block, and lets its node find that out.
+fn rot(cluster: &SimCluster, number: usize, key: ShardKey, row: u64) {
+    assert!(cluster.damage_row(number, key, row) && cluster.store(number).verify(key).is_err());
+}
+
+fn damaged_bytes(cluster: &SimCluster) -> u64 {
+    (0..cluster.len()).map(|number| cluster.store(number).usage().damaged).sum()
+}
+
+#[test]
+fn a_stripe_whose_shards_are_all_damaged_in_different_rows_is_read_and_repaired() {
+    for is_known in [false, true] {
+        sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+            let (cluster, writer, stripe) = one_stripe(network, 5).await;
+            for index in 0..4 {
+                let key = ShardKey { stripe, index };
+                let number = holder(&cluster, key);
+                // Each row keeps exactly k intact blocks.
+                assert!(cluster.damage_row(number, key, index as u64));
+                assert!(cluster.damage_row(number, key, (index as u64 + 1) % ROWS));
+                assert!(!is_known || cluster.store(number).verify(key).is_err());
+            }
+            assert_eq!(told_indices(&cluster, &stripe).is_empty(), is_known);
+            writer.read_all().await.unwrap();
+            // Checking with `whole` would find the damage for the nodes.
+            let is_done = |cluster: &SimCluster| {
+                count(cluster, |status| status.repaired_shards) >= 4 && damaged_bytes(cluster) == 0
+            };
+            cluster.until("all shards are rebuilt", seconds(600), is_done).await.unwrap();
+            assert!(whole(&cluster, &stripe, scheme()));
+            let is_counted = |cluster: &SimCluster| count(cluster, |status| status.stripes_whole) == 1;
+            cluster.until("the status is right", seconds(600), is_counted).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, writer, stripe) = one_stripe(network, 6).await;
+        let [away, dead, weak] = [1, 2, 0].map(|index| holder(&cluster, ShardKey { stripe, index }));
+        cluster.kill(away).await;
+        cluster.kill(dead).await;
+        rot(&cluster, weak, ShardKey { stripe, index: 0 }, 1);
+        cluster.kill(weak).await;
+        cluster.start(weak).await.unwrap();
+        let is_reported = |cluster: &SimCluster| count(cluster, |status| status.stripes_unreadable) > 0;
+        cluster.until("the stripe counts as unreadable", seconds(600), is_reported).await.unwrap();
+        tokio::time::sleep(seconds(120)).await;
+        writer.cluster.refresh().await.unwrap();
+        for block in 0..2 * ROWS {
+            let range = block * BLOCK..(block + 1) * BLOCK;
+            match writer.cluster.read(stripe, range.clone()).await {
+                Ok(bytes) => assert!(bytes == writer.put[&stripe][range.start as usize..range.end as usize]),
+                Err(error) => assert!(block % ROWS == 1 && matches!(error, ReadError::Unreadable { .. }), "{block}"),
+            }
+        }
+        assert!(writer.read_all().await.is_err());
+        let has_left = |cluster: &SimCluster| {
+            let view = cluster.node(weak).unwrap().core().membership.view();
+            view.table.record(&view.me).is_some_and(|record| record.left)
+        };
+        cluster.node(weak).unwrap().core().leave().await.unwrap();
+        tokio::time::sleep(seconds(300)).await;
+        assert!(!has_left(&cluster), "it has the only copy of three blocks");
+        cluster.start(away).await.unwrap();
+        let is_repaired = |cluster: &SimCluster| whole(cluster, &stripe, scheme()) && damaged_bytes(cluster) == 0;
+        cluster.until("the stripe is whole", seconds(1800), is_repaired).await.unwrap();
+        cluster.until("the node has left", seconds(3600), has_left).await.unwrap();
+    });
+}
+
+#[test]
+fn a_damaged_shard_is_deleted_once_another_node_has_it() {
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (cluster, _, stripe) = one_stripe(network, 5).await;
+        let key = ShardKey { stripe, index: 0 };
+        let home = cluster.store(holder(&cluster, key));
+        let read = home.read(key, 0..0, Check::Here).unwrap();
+        let spare = (0..5).find(|number| cluster.store(*number).held(&stripe).is_empty()).unwrap();
+        cluster.store(spare).put(&home.header(&stripe).unwrap(), 0, &read.data, &read.tree, 0).unwrap();
+        rot(&cluster, spare, key, 0);
+        assert!(damaged_bytes(&cluster) > 0);
+        cluster.until("it is deleted", seconds(120), |cluster| damaged_bytes(cluster) == 0).await.unwrap();
+        assert_eq!(count(&cluster, |status| status.repaired_shards), 0);
+    });
+}
+
+#[test]
+fn what_is_left_of_a_lost_stripe_stays_until_it_is_pruned_and_the_trash_time_is_over() {
+    sim::run(seed(), NetConfig::perfect(), LIMIT, |network| async move {
+        let settings = Settings { trash_time: Some(Span(seconds(900))), ..quick() };
+        let (mut cluster, _) = ready(network, seed(), 4, 4, settings).await;
+        let session = create(&mut cluster, scheme()).await.unwrap();
+        store(&session, &BTreeMap::from([("film", noise(1, 2_000_000))])).await;
+        for number in 0..4 {
+            for stripe in cluster.store(number).stripes(None, usize::MAX) {
+                for held in cluster.store(number).held(&stripe).iter().filter(|held| held.len > 300_000) {
+                    rot(&cluster, number, ShardKey { stripe, index: held.index }, 1);
+                }
+            }
+        }
+        let kept = damaged_bytes(&cluster);
+        tokio::time::sleep(seconds(1200)).await;
+        assert!(kept > 2_000_000 && damaged_bytes(&cluster) == kept);
+        remove(&session, "film").await;
+        prune(&session).await;
+        tokio::time::sleep(seconds(800)).await;
+        assert_eq!(damaged_bytes(&cluster), kept);
+        cluster.until("its space is free", seconds(1800), |cluster| damaged_bytes(cluster) == 0).await.unwrap();
+    });
+}
