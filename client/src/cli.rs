@@ -31,21 +31,19 @@ mod upkeep;
 mod vault;
 
 use std::ffi::OsString;
-use std::future::Future;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::PathBuf;
-use std::sync::LazyLock;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, LocalBoxFuture, Shared};
+use potluck_process::signals::{CommandEnd, die_if_caught};
 
 use self::context::Context;
 use self::failure::Failure;
 pub use self::hosted::Exit;
 use self::options::Options;
 pub use self::process::Hosted;
+use self::terminal::interruption::{die_when_overdue, signalled, unless_interrupted};
 use self::terminal::screen::Screen;
 use crate::machine::awake::StayAwake;
 use crate::{ExitCode, os};
@@ -337,6 +335,17 @@ impl Command {
         }
     }
 
+    /// Whether a signal is its regular way to end. The agent also stops its workers in that way, and reads their codes.
+    fn is_service(&self) -> bool {
+        match self {
+            #[cfg(feature = "embedded")]
+            Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => true,
+            Self::Agent(_) | Self::Serve(_) => true,
+            Self::Mount(command) => command.mounts(),
+            _ => false,
+        }
+    }
+
     fn is_resident(&self) -> bool {
         matches!(self, Self::Agent(agent) if agent.is_resident())
     }
@@ -358,9 +367,8 @@ pub fn main() -> std::process::ExitCode {
 
 fn parse_and_run() -> std::process::ExitCode {
     if help::wants_all(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
-        // A closed pipe is no fault.
-        let _ = std::io::stdout().write_all(help::all(Arguments::command()).as_bytes());
-        return std::process::ExitCode::SUCCESS;
+        let printed = process::out(|out| out.write_all(help::all(Arguments::command()).as_bytes()));
+        return if printed.is_ok() { std::process::ExitCode::SUCCESS } else { std::process::ExitCode::FAILURE };
     }
     let command = help::brief(Arguments::command());
     #[cfg(feature = "embedded")]
@@ -390,21 +398,32 @@ fn parse_and_run() -> std::process::ExitCode {
             return std::process::ExitCode::FAILURE;
         }
     };
-    let _awake = arguments.command.is_long_job().then(StayAwake::begin);
+    let awake = arguments.command.is_long_job().then(StayAwake::begin);
+    let is_service = arguments.command.is_service();
+    match &arguments.command {
+        Command::Backup(backup) => die_when_overdue(backup.stop_timeout()),
+        command if command.after_interrupt().is_some() => die_when_overdue(std::time::Duration::ZERO),
+        _ => {}
+    }
     let code = exit_code(runtime.block_on(run(arguments.command, root, &screen)), &screen);
     // Do not wait for threads that are blocked on a disk or a terminal.
     runtime.shutdown_background();
+    drop(awake);
+    die_if_caught(match code {
+        _ if !is_service => CommandEnd::Job,
+        ExitCode::Interrupted => CommandEnd::Job,
+        ExitCode::Success => CommandEnd::ServiceStopped,
+        _ => CommandEnd::ServiceFailed,
+    });
     code.number().into()
 }
 
 /// A command's exit code. Prints its error, if it has one.
 fn exit_code(ended: anyhow::Result<ExitCode>, screen: &Screen) -> ExitCode {
     ended.unwrap_or_else(|error| {
-        let failure = Failure::of(&error);
-        if !failure.silent {
-            screen.fail(failure::message(&error), failure.code);
-        }
-        failure.code
+        let code = Failure::of(&error).code;
+        screen.fail(failure::message(&error), code);
+        code
     })
 }
 
@@ -494,50 +513,6 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
         Some(remains) => unless_interrupted(screen, remains, work).await,
         None => work.await,
     }
-}
-
-/// Runs `work` unless Ctrl-C or SIGTERM comes first.
-///
-/// Signals are caught only after `work` first yields. Until then, and at any prompt, they end the process.
-async fn unless_interrupted<'a>(
-    screen: &Screen,
-    remains: &str,
-    work: impl Future<Output = anyhow::Result<ExitCode>> + 'a,
-) -> anyhow::Result<ExitCode> {
-    let work: LocalBoxFuture<'a, _> = Box::pin(work);
-    let signal = async {
-        if Hosted::current().is_none() {
-            tokio::spawn(end_at_a_prompt(remains.into()));
-        }
-        signalled().await;
-    };
-    tokio::select! {
-        biased;
-        done = work => done,
-        () = signal => {
-            screen.error(format!("interrupted. {remains}").trim_end(), ExitCode::Interrupted);
-            Ok(ExitCode::Interrupted)
-        }
-    }
-}
-
-async fn end_at_a_prompt(remains: String) {
-    signalled().await;
-    // The command may be on its way to a question. Otherwise it ends by itself, and this task with it.
-    while !terminal::prompt::is_waiting() {
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
-    process::err(format!("\npotluck: interrupted. {remains}").trim_end());
-    std::process::exit(ExitCode::Interrupted.number().into());
-}
-
-/// Returns at Ctrl-C or SIGTERM, and at once from then on. So a signal between two steps stops the second.
-async fn signalled() {
-    static SIGNAL: LazyLock<Shared<BoxFuture<'static, ()>>> = LazyLock::new(|| os::interrupted().boxed().shared());
-    if let Some(hosted) = Hosted::current() {
-        return hosted.interrupted().await;
-    }
-    SIGNAL.clone().await;
 }
 
 #[cfg(test)]

@@ -9,6 +9,10 @@
 //! | `read` | lists the latest snapshot, or prints one of its files |
 //! | `nodes` | starts three nodes in its own process, and stores a file on them |
 
+// These replace the standard macros, which panic at a closed pipe.
+#[macro_use(eprint, eprintln)]
+extern crate potluck_process;
+
 mod agent;
 mod child;
 #[doc(hidden)]

@@ -13,13 +13,13 @@ mod kernel;
 mod leftovers;
 mod news;
 mod place;
-mod signals;
 mod translate;
 mod waiter;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use potluck_process::signals::{StopSignal, StopSignals};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -41,7 +41,6 @@ use self::filesystem::Mounted;
 use self::keeper::Keeper;
 use self::kernel::Attachment;
 use self::news::EVENTS_LIMIT;
-use self::signals::{Signal, Signals};
 use crate::session::{Session, State};
 use potluck_engine::volume::staging::Scope;
 
@@ -51,7 +50,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Shortest interval between reports of failed reads and writes.
 const SAID_AGAIN: Duration = Duration::from_secs(60);
 
-/// How long the last upload may take after SIGTERM or SIGHUP. Container runtimes kill after ten seconds.
+/// How long the last upload may take after a signal other than Ctrl-C. Container runtimes kill after ten seconds.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How long a mount that ends still fetches names.
@@ -59,7 +58,7 @@ const LAST_NAMES: Duration = Duration::from_secs(1);
 
 /// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if the cluster has every change.
 ///
-/// Ctrl-C unmounts as soon as the mount is idle, and a second one stops at once. SIGTERM and SIGHUP unmount at once and
+/// Ctrl-C unmounts as soon as the mount is idle, and a second one stops at once. Other signals unmount at once and
 /// leave the last upload a few seconds.
 pub async fn run(
     session: &Session,
@@ -87,7 +86,7 @@ pub async fn run(
         }
         None => (Volume::open(session, state, settings, None, sender).await, None),
     };
-    let signals = Signals::catch().map_err(MountError::System)?;
+    let signals = StopSignals::catch().map_err(MountError::System)?;
     let (ended, end) = oneshot::channel();
     let attachment =
         Attachment::new(Mounted::new(volume.clone(), Handle::current(), ended), &mountpoint, flags).await?;
@@ -124,18 +123,18 @@ enum Haste {
     None,
     /// There was one Ctrl-C.
     Asked,
-    /// There was SIGTERM or SIGHUP.
+    /// There was another signal.
     Until(tokio::time::Instant),
     AtOnce,
 }
 
 impl Haste {
-    fn after(self, signal: Signal) -> Self {
-        match (self, signal) {
-            (Self::None, Signal::Interrupt) => Self::Asked,
-            (_, Signal::Interrupt) => Self::AtOnce,
-            (Self::None | Self::Asked, Signal::Terminate) => Self::Until(tokio::time::Instant::now() + GRACE),
-            (_, Signal::Terminate) => self,
+    fn after(self, signal: StopSignal) -> Self {
+        match self {
+            Self::None if signal.is_interrupt() => Self::Asked,
+            _ if signal.is_interrupt() => Self::AtOnce,
+            Self::None | Self::Asked => Self::Until(tokio::time::Instant::now() + GRACE),
+            Self::Until(_) | Self::AtOnce => self,
         }
     }
 }
@@ -143,7 +142,7 @@ impl Haste {
 /// What a running mount listens to.
 struct Life<T> {
     tell: T,
-    signals: Signals,
+    signals: StopSignals,
     events: mpsc::Receiver<Event>,
     /// News of what other mounts have left.
     others: mpsc::Receiver<News>,

@@ -9,7 +9,6 @@ mod unix;
 pub(crate) mod windows;
 
 pub(crate) use potluck_engine::os::{NameBytes, names};
-use potluck_proto::os::Termination;
 
 pub(crate) use self::system::{
     CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, enter, exit_of_mount,
@@ -22,15 +21,6 @@ use self::unix as system;
 pub(crate) use self::unix::{IS_LINUX, leave_terminal, replace_with_mode};
 #[cfg(windows)]
 use self::windows as system;
-
-/// Returns at Ctrl-C, or at a supervisor's request to stop.
-pub(crate) async fn interrupted() {
-    let Ok(mut termination) = Termination::listen() else { return std::future::pending().await };
-    tokio::select! {
-        () = termination.asked() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-}
 
 /// The [`CACHES`] in the user's home folder.
 pub(crate) fn caches() -> Vec<std::path::PathBuf> {

@@ -22,13 +22,15 @@ mod trust;
 mod vaults;
 mod watch;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
+use potluck_process::output;
+use potluck_process::signals::StopSignals;
 use potluck_proto::clocks;
 use potluck_proto::club::Change;
 use potluck_proto::id::NodeId;
@@ -220,13 +222,9 @@ pub fn run(command: NodeCommand) -> LocalBoxFuture<'static, anyhow::Result<u8>> 
     Box::pin(async { carry_out(command).await.map_err(|error| anyhow::anyhow!(said_once(&error))) })
 }
 
-/// Prints to standard output. A closed pipe, as with `head`, is not an error.
+/// Prints to standard output.
 fn print(text: &str) -> io::Result<()> {
-    let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        printed => printed,
-    }
+    output::write(|out| out.write_all(text.as_bytes()))
 }
 
 async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
@@ -379,10 +377,9 @@ async fn run_node(mut config: Config) -> anyhow::Result<u8> {
 
 /// Waits for a signal or a failure, then stops the node. `text` says that the log is in text format.
 async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
-    let mut terminate = potluck_proto::os::Termination::listen()?;
+    let mut signals = StopSignals::catch().context("cannot listen for signals")?;
     let ended = tokio::select! {
-        () = terminate.asked() => Ok(DONE),
-        interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| DONE).context("cannot listen for signals"),
+        _ = signals.next() => Ok(DONE),
         ended = node.failed() => match ended {
             Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
             Ended::Elsewhere => Ok(RUNS_ELSEWHERE),
@@ -396,9 +393,11 @@ async fn run_until_stopped(node: Node, text: bool) -> anyhow::Result<u8> {
     if ended.is_ok() && text && io::stderr().is_terminal() {
         tracing::info!("stopping; press Ctrl-C again to exit at once");
     }
+    // A supervisor may repeat its request, which must not cut the shutdown short.
+    let ctrl_c = async { while !signals.next().await.is_interrupt() {} };
     tokio::select! {
         () = node.stop() => {}
-        _ = tokio::signal::ctrl_c() => bail!("the shutdown was interrupted; nothing acknowledged is lost"),
+        () = ctrl_c => bail!("the shutdown was interrupted; nothing acknowledged is lost"),
     }
     ended
 }

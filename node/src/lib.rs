@@ -2,6 +2,10 @@
 //!
 //! [`node::Node`] puts the parts together; the binary and the client's `potluck node` are thin layers over it.
 
+// These replace the standard macros, which panic at a closed pipe.
+#[macro_use(eprint, eprintln)]
+extern crate potluck_process;
+
 pub mod cli;
 pub mod config;
 #[doc(hidden)]

@@ -118,7 +118,11 @@ fn subscriber<W>(
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
-    let builder = tracing_subscriber::fmt().with_env_filter(EnvFilter::try_new(filter)?).with_writer(writer);
+    // Reporting that standard error is closed would panic.
+    let builder = tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(EnvFilter::try_new(filter)?)
+        .with_writer(writer);
     Ok(match format {
         LogFormat::Text if outlet == Outlet::Journal => {
             Box::new(builder.with_ansi(false).event_format(journal::Journal).finish())

@@ -322,7 +322,7 @@ case_two_signals_in_one_moment_are_one_wish() {
     for try in {1..5}; do
         noise 130M f/b
         mkfifo warnings$try
-        potluck backup f --limit-upload 50MB 2>warnings$try &
+        potluck backup f --limit-upload 50MB --stop-timeout 1h 2>warnings$try &
         exec 3<warnings$try
         halt_at $! f/b
         kill $!
@@ -330,7 +330,7 @@ case_two_signals_in_one_moment_are_one_wish() {
         read -r <&3
         sleep 0.02
         kill $! || continue
-        ends 130 wait $!
+        ends 143 wait $!
         ends 0 potluck snapshots
         never_says incomplete || break
     done

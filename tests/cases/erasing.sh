@@ -60,6 +60,40 @@ case_one_computer_is_chosen_and_other_choices_are_refused() {
     says '1 backup of laptop'
 }
 
+case_what_only_another_computer_had_stays_until_it_is_named() {
+    local key
+    vault
+    potluck vault join "$(potluck device add laptop --may everything -q)" --home laptop --no-passphrase
+    mkdir -p f/films/.git
+    head -c 100k /dev/urandom >f/films/download
+    echo both | tee f/films/notes >f/films/.git/config
+    potluck backup f
+    mv f/films/download f/films/renamed
+    echo edited >f/films/notes
+    echo only >f/films/.git/HEAD
+    potluck backup f --home laptop --host laptop
+    films() { potluck ls -R --snapshot latest "$here/f/films" | sed -n 's|.*/films/\(.*[^/]\)$|\1|p' | xargs; }
+
+    ends 0 potluck forget --erase f/films
+    says 'backups of laptop keep 3 files'
+    says 'again with --host laptop'
+    never_says 'No backup has|No other file'
+    same "$(films)" '.git/HEAD .git/config notes'
+    potluck check --read-data
+    ends 3 potluck forget --erase f/films
+    says 'nothing was erased.*--host laptop'
+
+    # The laptop's next backup stores its file again. The page offers only the laptop, and says what that takes.
+    potluck backup f --home laptop --host laptop
+    same "$(films)" '.git/HEAD .git/config notes renamed'
+    key=$(printf %s "${here#/}/f/films/" | od -An -tx1 | tr -d ' \n')
+    ends 130 env POTLUCK_FOR_PAGE=2 potluck --json agent errand <<<"{\"do\":\"erase\",\"key\":\"$key\"}"
+    says 'Only laptop.*this computer never had'
+    never_says 'all of them'
+    potluck forget --erase f/films --host laptop
+    ends 3 potluck find notes
+}
+
 case_a_database_goes_with_its_logs_for_good_and_the_last_folder_stays() {
     local nightly=keys/default/nightly.toml
     vault

@@ -153,7 +153,9 @@ case_a_computer_hears_that_another_has_erased_its_files() {
     begins
     guest second
     works second
-    potluck forget --erase of-second/file1
+    ends 3 potluck forget --erase of-second/file1
+    says "run this again with --host $HOSTNAME"
+    potluck forget --erase of-second/file1 --host "$HOSTNAME"
     ends 3 potluck gaps --home second
     says 'of-second: 1 path that another computer has erased'
     works second

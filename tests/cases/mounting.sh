@@ -17,7 +17,8 @@ end_daemons() {
 # serve FOLDER [FLAGS]: mounts in the process `$pid`, whose output goes to `told`.
 serve() {
     rm -f told
-    potluck mount "$@" >told 2>&1 &
+    # A shell starts a job in the background with Ctrl-C ignored.
+    env --default-signal=INT potluck mount "$@" >told 2>&1 &
     pid=$!
     eventually grep -E '^mounted at|"mounted"' told
 }
@@ -69,6 +70,27 @@ case_flush_and_umount_need_no_passphrase_and_no_short_path() {
     ends 130 script -qfec 'potluck umount m' screen < <(eventually grep Passphrase screen && printf '\003')
     potluck umount m --passphrase-file secret
     arrived three --passphrase-file secret
+}
+
+case_leaving_uploads_what_a_mount_has_left_or_refuses() {
+    local words
+    mountable
+    serve m
+    ends 1 potluck leave --yes
+    says 'still mounted.*potluck umount'
+    words=$(grep -oE '[0-9]+\. [a-z]+' sheet.txt | sort -n | cut -d' ' -f2 | xargs)
+    ends 1 env POTLUCK_FOR_PAGE=2 potluck --json agent errand <<<$'{"do":"uninstall"}\n'"{\"text\":\"$words\"}"
+    says 'Your files are still mounted'
+    potluck umount m
+    crash m one
+    umount --lazy m
+    stop 1
+    ends 5 potluck leave --yes --force
+    says 'cannot leave, as changes made in .*/m are only on this machine'
+    start 1
+    eventually potluck ls
+    potluck leave --yes
+    arrived one
 }
 
 case_ctrl_c_uploads_and_a_second_one_keeps_the_rest() {

@@ -20,6 +20,7 @@ mod report;
 pub mod script;
 pub mod sequences;
 mod shrink;
+pub mod stopping;
 mod theft;
 pub mod year;
 

@@ -27,6 +27,13 @@ fn given_steps() -> Option<Vec<usize>> {
     Some(list.split_terminator(',').map(|number| number.parse().unwrap()).collect())
 }
 
+#[test]
+fn an_upload_stops_within_seconds_on_a_slow_uplink() {
+    for (command, time) in life::stopping::on_a_slow_uplink(given("POTLUCK_SIM_SEED").unwrap_or(1)).unwrap() {
+        assert!(time.as_secs() <= 5, "{command} took {time:?}");
+    }
+}
+
 fn script(seed: u64, steps: Option<&[usize]>) -> Script {
     let mut script = Script::draw(seed);
     script.steps.retain(|step| steps.is_none_or(|steps| steps.contains(&step.number)));

@@ -293,8 +293,17 @@ const RULES: [Rule; 24] = [
     },
     Rule {
         name: "only os names the operating system",
-        within: &["proto/src/", "proto/web/", "node/src/", "client/engine/src/", "client/gateway/", "client/src/"],
+        within: &[
+            "proto/src/",
+            "proto/process/",
+            "proto/web/",
+            "node/src/",
+            "client/engine/src/",
+            "client/gateway/",
+            "client/src/",
+        ],
         except: &[
+            "proto/process/src/os",
             "proto/src/os",
             "node/src/os",
             "client/engine/src/os",

@@ -1,19 +1,25 @@
-//! Erases a path from all backups: it rewrites the snapshots, repacks what held its bytes and names, and checks that.
+//! Erases a path from backups: it rewrites the snapshots, repacks what held its bytes and names, and checks that.
 //!
 //! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
 
+mod contents;
 pub mod exclusions;
 mod other_places;
 mod rewriting;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use potluck_proto::id::StripeId;
+use potluck_proto::text::same_name;
 use serde::Serialize;
 
+use self::contents::ErasedContents;
 pub use self::other_places::OtherPlaces;
-use self::rewriting::Target;
+use self::rewriting::{Extent, Target};
+use crate::archive::hosts;
+use crate::computers::facts::signer_of;
+use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::nightly::{AgentFile, Journal};
 use crate::session::gifts::GiftRecord;
@@ -26,7 +32,8 @@ use crate::vault::snapshot::Snapshot;
 /// What to erase.
 pub struct Erasure {
     target: Target,
-    /// Only from the backups of the computer with this name.
+    /// Only from the backups of the computer with this name. Without one it is this computer, and the others lose
+    /// only the contents that this one has had there too.
     host: Option<String>,
 }
 
@@ -34,12 +41,16 @@ pub struct Erasure {
 #[derive(Debug, Default, Serialize)]
 pub struct ErasePreview {
     #[serde(skip)]
-    snapshots: Vec<ListedSnapshot>,
-    /// The ids of the snapshots that have the path, the oldest first.
+    snapshots: Vec<(ListedSnapshot, Extent)>,
+    #[serde(skip)]
+    contents: ErasedContents,
+    /// The ids of the snapshots that lose the path or files in it, the oldest first.
     pub ids: Vec<String>,
     /// Their computers.
     pub hosts: BTreeSet<String>,
-    /// How many of them have nothing else, and go as a whole.
+    /// The other computers whose backups keep something at the path, each with the most files that one backup keeps.
+    pub kept_files: BTreeMap<String, u64>,
+    /// How many snapshots have nothing else, and go as a whole.
     pub emptied: u64,
     /// The files beside it that go too, by what their names add to its name.
     pub companions: &'static [&'static str],
@@ -70,7 +81,12 @@ impl ErasePreview {
     /// The times of the first and of the last snapshot.
     #[must_use]
     pub fn span_ms(&self) -> Option<[u64; 2]> {
-        Some([self.snapshots.first()?, self.snapshots.last()?].map(|kept| kept.snapshot.time_ms))
+        Some([self.snapshots.first()?, self.snapshots.last()?].map(|(listed, _)| listed.snapshot.time_ms))
+    }
+
+    /// The snapshots that lose the whole path.
+    fn entirely_erased(&self) -> impl Iterator<Item = &ListedSnapshot> {
+        self.snapshots.iter().filter(|(_, extent)| *extent == Extent::All).map(|(listed, _)| listed)
     }
 }
 
@@ -92,37 +108,86 @@ impl Erasure {
 
     /// Fails unless all backups can be read. It changes nothing.
     pub async fn preview(&self, session: &Session, state: &State) -> Result<ErasePreview, TaskError> {
+        self.preview_after(session, state, ErasedContents::default()).await
+    }
+
+    /// Whether the path goes out of a snapshot whatever it has there.
+    fn erases_entirely(&self, session: &Session, listed: &ListedSnapshot) -> bool {
+        let snapshot = &listed.snapshot;
+        match (&self.host, signer_of(listed)) {
+            (Some(host), _) => same_name(host, &snapshot.host),
+            // The present files belong to all computers.
+            _ if snapshot.is_of_present_files() => true,
+            // Neither sign is enough alone: two computers can have one name, and a clone has its original's key.
+            (None, Some(device)) => own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host),
+            (None, None) => hosts::is_noted(session, &snapshot.host),
+        }
+    }
+
+    /// The preview for an erasure that has already removed some `contents` from this computer's snapshots.
+    async fn preview_after(
+        &self,
+        session: &Session,
+        state: &State,
+        contents: ErasedContents,
+    ) -> Result<ErasePreview, TaskError> {
         let (all, unlisted) = session.snapshots_that_are_listed(state).await?;
         if state.unread || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
             return refuse(
                 "some backups cannot be read now, and may have that path. Try again when more machines are on",
             );
         }
-        let mut preview = ErasePreview::default();
-        let mut links = 0;
-        let is_meant = |kept: &ListedSnapshot| {
-            self.host.as_ref().is_none_or(|host| potluck_proto::text::same_name(host, &kept.snapshot.host))
-        };
-        for kept in Vec::from_iter(all.into_iter().filter(is_meant)) {
-            let reader = session.reader(&state.at(&kept.snapshot)).with_catalog();
-            if let Some(bytes) = self.target.bytes_in(&reader).await? {
-                links += usize::from(self.target.is_link_in(&reader).await?);
-                if preview.companions.is_empty() && self.target.is_database_in(&reader).await? {
-                    preview.companions = &COMPANION_SUFFIXES;
-                }
-                preview.emptied += u64::from(self.target.is_all_of(&kept.snapshot));
-                preview.bytes = preview.bytes.max(bytes);
-                preview.hosts.insert(kept.snapshot.host.clone());
-                preview.ids.push(kept.id.clone());
-                preview.snapshots.push(kept);
+        let tree_of = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot)).with_catalog();
+        let mut preview = ErasePreview { contents, ..ErasePreview::default() };
+        let present = session.reader(state);
+        if let (None, Some(bytes)) = (&self.host, self.target.bytes_in(&present).await?) {
+            preview.bytes = bytes;
+            preview.in_present_files = true;
+        }
+        let mut holders = Vec::new();
+        for listed in all {
+            let is_entire = self.erases_entirely(session, &listed);
+            if (is_entire || self.host.is_none())
+                && let Some(bytes) = self.target.bytes_in(&tree_of(&listed)).await?
+            {
+                holders.push((listed, bytes, is_entire));
             }
+        }
+        if holders.iter().any(|(.., is_entire)| !is_entire) {
+            preview.contents.add(session, &self.target, &present).await?;
+            for (listed, ..) in holders.iter().filter(|(.., is_entire)| *is_entire) {
+                preview.contents.add(session, &self.target, &tree_of(listed)).await?;
+            }
+        }
+        let is_ours = preview.in_present_files || holders.iter().any(|(.., is_entire)| *is_entire);
+        let mut links = 0;
+        for (listed, mut bytes, is_entire) in holders {
+            let tree = tree_of(&listed);
+            let mut extent = Extent::All;
+            if !is_entire {
+                let division = preview.contents.divide(session, &self.target, &tree).await?;
+                if division.kept > 0 || (division.erased.is_empty() && !is_ours) {
+                    let kept = preview.kept_files.entry(listed.snapshot.host.clone()).or_default();
+                    *kept = division.kept.max(*kept);
+                    if division.erased.is_empty() {
+                        continue;
+                    }
+                    extent = Extent::SharedContents;
+                    bytes = division.erased_bytes;
+                }
+            }
+            links += usize::from(self.target.is_link_in(&tree).await?);
+            if preview.companions.is_empty() && self.target.is_database_in(&tree).await? {
+                preview.companions = &COMPANION_SUFFIXES;
+            }
+            preview.emptied += u64::from(extent == Extent::All && self.target.is_all_of(&listed.snapshot));
+            preview.bytes = preview.bytes.max(bytes);
+            preview.hosts.insert(listed.snapshot.host.clone());
+            preview.ids.push(listed.id.clone());
+            preview.snapshots.push((listed, extent));
         }
         if links > 0 && links == preview.ids.len() {
             return refuse("that is only a link. Name the file or folder that it leads to");
-        }
-        if let (None, Some(bytes)) = (&self.host, self.target.bytes_in(&session.reader(state)).await?) {
-            preview.bytes = preview.bytes.max(bytes);
-            preview.in_present_files = true;
         }
         for gift in GiftRecord::open(session, state).await? {
             let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
@@ -150,12 +215,12 @@ impl Erasure {
         observer: &dyn Observer,
     ) -> Result<Erased, TaskError> {
         session.may_remove()?;
-        Box::pin(self.rewrite(session, observer)).await?;
+        let contents = Box::pin(self.rewrite(session, observer)).await?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
         let state = session.state().await?;
-        if !self.preview(session, &state).await?.is_empty() {
+        if !self.preview_after(session, &state, contents).await?.is_empty() {
             return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
         }
         let needed = session.needed_stripes(&state).await?;
@@ -188,19 +253,23 @@ impl Erasure {
         Ok(ended)
     }
 
-    /// Replaces all snapshots in one commit.
-    async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
+    /// Replaces all snapshots in one commit. Returns the contents that other computers' snapshots have lost too.
+    async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<ErasedContents, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let state = writer.settle().await?.clone();
         let preview = self.preview(session, &state).await?;
         if preview.is_empty() {
-            return Ok(());
+            return Ok(preview.contents);
         }
         let vault = session.folder();
         let mut journal = Journal::read(vault);
-        for old in &preview.snapshots {
+        for (old, extent) in &preview.snapshots {
             let reader = session.reader(&state.at(&old.snapshot)).with_catalog();
-            let id = self.target.rewrite(&mut writer, &reader, old).await?;
+            let only = match extent {
+                Extent::All => None,
+                Extent::SharedContents => Some(preview.contents.divide(session, &self.target, &reader).await?.erased),
+            };
+            let id = self.target.rewrite(&mut writer, &reader, old, only.as_deref()).await?;
             let losses = journal.chores.shrunk.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id));
             losses.for_each(|loss| loss.before.clone_from(&id));
         }
@@ -212,15 +281,18 @@ impl Erasure {
         let ended = self.end_gifts(&mut writer, &stripes).await?;
         Erasures::change(vault, |erasures| {
             erasures.stripes.extend(stripes.iter().map(ToString::to_string));
-            let replaced = preview.snapshots.iter().map(|old| Snapshot::identity(&old.snapshot));
+            let replaced = preview.snapshots.iter().map(|(old, _)| Snapshot::identity(&old.snapshot));
             erasures.add_replaced(replaced, session.now_ms());
         })?;
         session.forget_cached(preview.in_present_files)?;
         writer.commit().await?;
-        if let Some(newest) = preview.snapshots.iter().max_by_key(|it| it.snapshot.complete) {
+        if let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete) {
             exclusions::note_erased(session, &self.target.name, newest)?;
         }
         ended.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
-        if journal.chores.shrunk.is_empty() { Ok(()) } else { Ok(journal.write(vault).map_err(io::Error::other)?) }
+        if !journal.chores.shrunk.is_empty() {
+            journal.write(vault).map_err(io::Error::other)?;
+        }
+        Ok(preview.contents)
     }
 }

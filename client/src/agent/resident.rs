@@ -31,8 +31,12 @@ const LAST_CALL: Duration = Duration::from_millis(1);
 /// How often the line and the battery are asked while work is due.
 const SENSE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a backup may take to store what it has read: if the line is wanted now, and otherwise.
+/// How long a worker may take to end.
 const HASTE: Duration = Duration::from_secs(3);
+
+/// The same for a run, which stops its backup within seconds, and then runs the profile's `after`. The first limit
+/// holds if somebody waits for the end.
+const SHORT_GRACE: Duration = Duration::from_secs(15);
 const GRACE: Duration = Duration::from_secs(60);
 
 /// How long each worker may show no progress.
@@ -165,14 +169,17 @@ impl Keeper {
         }
         if self.hung_shares.hold_up(&self.vault, self.work.standstill()) {
             tracing::warn!("a share has stopped answering: the backup starts again without it");
-            self.work.stop(HASTE);
+            self.work.stop(SHORT_GRACE);
         }
         self.settings = match Settings::read(&self.vault) {
             Ok(settings) => settings.filter(|it| it.enabled),
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
         let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
-            return [&mut self.work, &mut self.look, &mut self.copy].into_iter().for_each(|worker| worker.stop(HASTE));
+            self.work.stop(SHORT_GRACE);
+            self.look.stop(HASTE);
+            self.copy.stop(HASTE);
+            return;
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let is_recovering = Recovery::is_pending(&self.vault);
@@ -192,8 +199,8 @@ impl Keeper {
             self.work.is_resting &= self.asked_during.is_none();
         }
         match (hold, self.asked_during) {
-            (Some(Hold::Paused), asked) if asked != Some(how.paused_until_ms) => self.work.stop(HASTE),
-            (Some(hold), None) => self.work.stop(if hold == Hold::Metered { HASTE } else { GRACE }),
+            (Some(Hold::Paused), asked) if asked != Some(how.paused_until_ms) => self.work.stop(SHORT_GRACE),
+            (Some(hold), None) => self.work.stop(if hold == Hold::Metered { SHORT_GRACE } else { GRACE }),
             (_, asked) if is_due || asked.is_some() => self.work.start(program, &self.vault),
             _ => {}
         }

@@ -41,7 +41,7 @@ pub(super) struct Missing(pub(super) String);
 #[error("{0}")]
 pub(super) struct NotCertain(pub(super) String);
 
-/// The user pressed Ctrl-C at a prompt.
+/// A signal or the end of the input came at a prompt.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted")]
 pub(super) struct Interrupted;
@@ -51,70 +51,44 @@ pub(super) struct Interrupted;
 pub(super) struct Failure {
     /// The exit code.
     pub(super) code: ExitCode,
-    /// The reader closed the pipe, as `head` does, so no error is printed.
-    pub(super) silent: bool,
 }
 
 impl Failure {
     pub(super) fn of(error: &anyhow::Error) -> Self {
-        for cause in error.chain() {
-            // An invalid vault path is a usage error, wherever it was noticed.
-            if let Some(SessionError::Vault(VaultError::Path(_))) = cause.downcast_ref::<SessionError>() {
-                return Self { code: ExitCode::Usage, silent: false };
-            }
-            if let Some(error) = cause.downcast_ref::<SessionError>() {
-                return Self { code: error.exit(), silent: false };
-            }
-            match cause.downcast_ref::<TaskError>() {
-                Some(TaskError::Io(error) | TaskError::ArchiveUnwritten(error))
-                    if error.kind() == ErrorKind::BrokenPipe =>
-                {
-                    return Self { code: ExitCode::Success, silent: true };
-                }
-                Some(error) => return Self { code: error.exit(), silent: false },
-                None => {}
-            }
-            if let Some(code) =
-                cause.downcast_ref().map(UpdateError::exit).or(cause.downcast_ref().map(CopyError::exit))
-            {
-                return Self { code, silent: false };
-            }
-            if let Some(code) = cause.downcast_ref().map(GiftError::exit) {
-                return Self { code, silent: false };
-            }
-            if let Some(code) = crate::os::exit_of_mount(cause) {
-                return Self { code, silent: false };
-            }
-            if let Some(code) = cause.downcast_ref().and_then(MachineError::exit) {
-                return Self { code, silent: false };
-            }
-            if cause.is::<Usage>()
-                || cause.is::<PatternError>()
-                || matches!(cause.downcast_ref(), Some(ProfileError::Invalid(..)))
-                || matches!(cause.downcast_ref(), Some(SetupError::Usage(_)))
-            {
-                return Self { code: ExitCode::Usage, silent: false };
-            }
-            if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {
-                return Self { code: ExitCode::Keys, silent: false };
-            }
-            if cause.is::<Interrupted>() {
-                return Self { code: ExitCode::Interrupted, silent: false };
-            }
-            if cause.is::<Missing>() {
-                return Self { code: ExitCode::Missing, silent: false };
-            }
-            if cause.is::<NotCertain>() {
-                return Self { code: ExitCode::Unavailable, silent: false };
-            }
-            match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
-                Some(ErrorKind::BrokenPipe) => return Self { code: ExitCode::Success, silent: true },
-                Some(ErrorKind::NotFound) => return Self { code: ExitCode::Missing, silent: false },
-                _ => {}
-            }
-        }
-        Self { code: ExitCode::Fault, silent: false }
+        Self { code: error.chain().find_map(code_of).unwrap_or(ExitCode::Fault) }
     }
+}
+
+/// The exit code that one cause stands for, if it decides that.
+fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
+    // An invalid vault path is a usage error, wherever it was noticed.
+    if matches!(cause.downcast_ref(), Some(SessionError::Vault(VaultError::Path(_))))
+        || cause.is::<Usage>()
+        || cause.is::<PatternError>()
+        || matches!(cause.downcast_ref(), Some(ProfileError::Invalid(..)))
+        || matches!(cause.downcast_ref(), Some(SetupError::Usage(_)))
+    {
+        return Some(ExitCode::Usage);
+    }
+    if cause.is::<NoPassphrase>() || cause.is::<NoKey>() {
+        return Some(ExitCode::Keys);
+    }
+    if cause.is::<Interrupted>() {
+        return Some(ExitCode::Interrupted);
+    }
+    if cause.is::<Missing>() || cause.downcast_ref().map(std::io::Error::kind) == Some(ErrorKind::NotFound) {
+        return Some(ExitCode::Missing);
+    }
+    if cause.is::<NotCertain>() {
+        return Some(ExitCode::Unavailable);
+    }
+    let code = cause.downcast_ref().map(SessionError::exit);
+    code.or_else(|| cause.downcast_ref().map(TaskError::exit))
+        .or_else(|| cause.downcast_ref().map(UpdateError::exit))
+        .or_else(|| cause.downcast_ref().map(CopyError::exit))
+        .or_else(|| cause.downcast_ref().map(GiftError::exit))
+        .or_else(|| cause.downcast_ref().and_then(MachineError::exit))
+        .or_else(|| crate::os::exit_of_mount(cause))
 }
 
 /// Formats an error with its causes. Skips a cause that the message already includes.
@@ -162,7 +136,7 @@ mod tests {
         let no_file: Result<(), _> = Err(std::io::Error::from(ErrorKind::NotFound));
         assert_eq!(code(no_file.context("cannot read x").unwrap_err()), 3);
         assert_eq!(code(NoKey("garbled".into()).into()), 4);
-        let closed = anyhow::Error::from(std::io::Error::from(ErrorKind::BrokenPipe));
-        assert!(Failure::of(&closed).silent);
+        // Standard output never gives this error, so it is that of a helper's pipe.
+        assert_eq!(code(std::io::Error::from(ErrorKind::BrokenPipe).into()), 1);
     }
 }

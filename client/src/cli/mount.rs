@@ -2,6 +2,8 @@
 
 mod daemon;
 mod flush;
+#[cfg(feature = "embedded")]
+pub(super) mod leaving;
 mod options;
 pub(super) mod staged;
 mod start;

@@ -42,6 +42,17 @@ pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCod
     Err(Usage(ENDING.into()).into())
 }
 
+#[cfg(feature = "embedded")]
+pub(super) mod leaving {
+    use super::Context;
+    use crate::operations::leave::StagedChanges;
+    use crate::session::VaultFolder;
+
+    pub(crate) async fn settle(_: &Context<'_>, _: &VaultFolder, _: StagedChanges) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
 pub(super) mod staged {
     use super::{Context, Screen};
     use crate::session::{Session, VaultFolder};

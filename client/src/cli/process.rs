@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use potluck_process::output;
 use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -47,16 +48,11 @@ impl Hosted {
     }
 }
 
-/// Spawns a task in this command's process.
-pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-    tokio::spawn(CURRENT.scope(Hosted::current(), task));
-}
-
-/// Writes to this command's standard output.
+/// Writes to this command's standard output. A closed pipe is no error.
 pub(super) fn out(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     match Hosted::current() {
         Some(hosted) => write(&mut *hosted.out.lock()),
-        None => write(&mut io::stdout().lock()),
+        None => output::write(write),
     }
 }
 

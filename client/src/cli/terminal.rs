@@ -2,6 +2,7 @@
 
 pub(crate) mod console;
 pub(super) mod exposure;
+pub(super) mod interruption;
 pub(super) mod meter;
 pub(crate) mod notices;
 pub(crate) mod passphrase;

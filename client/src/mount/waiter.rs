@@ -68,7 +68,7 @@ impl Waiter {
 }
 
 /// A set of signals from a status file of /proc. The lowest bit is signal 1.
-pub(super) fn signals(status: &str, name: &str) -> u64 {
+fn signals(status: &str, name: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix(name));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! Takes a path out of all backups, and out of this computer's nightly one.
+//! Takes a path out of backups, and out of this computer's nightly one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -46,6 +46,15 @@ impl<'a> Erasing<'a> {
         named.chain((!is_complete && !paths.is_empty()).then(|| "There are more such places.".into())).collect()
     }
 
+    /// Says what stays because only another computer has had it.
+    pub(crate) fn name_kept_files(&self) -> impl Iterator<Item = String> {
+        self.preview.kept_files.iter().map(|(host, files)| {
+            let host = human::name(host.as_bytes());
+            let files = human::count(*files, "file");
+            format!("The backups of {host} keep {files} at that path, which this computer has not had in that form.")
+        })
+    }
+
     pub(crate) fn sentences(&self) -> anyhow::Result<Vec<String>> {
         let ErasePreview { ids, hosts, emptied, companions, in_present_files, bytes, .. } = &self.preview;
         let name = human::name(&self.path);
@@ -55,6 +64,7 @@ impl<'a> Erasing<'a> {
             let when = if first == last { format!("made on {first}") } else { format!("from {first} to {last}") };
             format!("{name} goes out of {} of {hosts}, {when}.", human::count(ids.len() as u64, "backup"))
         }));
+        all.extend(self.name_kept_files());
         all.extend((*emptied > 0).then(|| format!("Backups of nothing else are deleted: {emptied} of them.")));
         all.extend((!companions.is_empty()).then(|| "It is a database, so its logs go with it.".into()));
         all.extend(in_present_files.then(|| format!("{name} also goes out of the vault's present files.")));
@@ -106,15 +116,22 @@ impl<'a> Erasing<'a> {
         }
         let whose = self.host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
         let name = human::name(&self.path);
-        let mut said = vec![Message::new(
-            format!("{name} is removed from the backups{whose}."),
-            format!("No backup{whose} has {name} any more."),
-        )];
+        let is_complete = self.preview.kept_files.is_empty();
+        let mut said = vec![if is_complete {
+            Message::new(
+                format!("{name} is removed from the backups{whose}."),
+                format!("No backup{whose} has {name} any more."),
+            )
+        } else {
+            Message::plain(format!("{name} is removed from this computer's backups."))
+        }];
+        said.extend(self.name_kept_files().map(Message::plain));
         said.extend(self.name_other_places().into_iter().map(Message::plain));
-        let is_unique = self.host.is_none() && self.other_places.is_complete && self.other_places.paths.is_empty();
+        let is_unique =
+            self.host.is_none() && is_complete && self.other_places.is_complete && self.other_places.paths.is_empty();
         said.extend(is_unique.then(|| Message::folded("No other file in your backups has just the same contents.")));
         said.extend(is_left_out.then(|| Message::plain("This computer's nightly backup leaves it out from now on.")));
-        if !is_left_out || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
+        if !is_left_out || !is_complete || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
             said.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
         }
         said.push(Message::plain(match erased.kept_until_ms {

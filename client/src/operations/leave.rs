@@ -35,6 +35,14 @@ pub(crate) struct CheckedLeave<'a> {
     pub(crate) consequences: Option<Consequences>,
 }
 
+/// What a leave does with the changes that ended mounts have not uploaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StagedChanges {
+    Upload,
+    /// They will be deleted with their vault.
+    Discard,
+}
+
 /// The outcome of a leave.
 #[derive(Serialize)]
 pub(crate) struct Left {
@@ -121,18 +129,24 @@ impl CheckedLeave<'_> {
     /// Ends the nightly backups, has the vault of the session `ending` deleted, and removes the node.
     ///
     /// It calls `ask` for each passphrase before the first change. The node writes its `progress` there.
+    ///
+    /// Nothing will upload the changes of mounts afterwards, and the user may delete their folder next. So
+    /// `settle_mounts` must succeed for each vault before the first change, and again at the end, perhaps days later.
     pub(crate) async fn run<E: From<MachineError>>(
         self,
         ending: Option<Session>,
         delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
+        settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<(), E>,
         ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<Left, E> {
         let (Leave { host, node, about, vaults }, vault_ended) = (self.leave, ending.is_some());
+        let ended_vault = ending.as_ref().map(|session| session.folder().clone());
         let mut nightlies = Vec::new();
         for vault in vaults {
+            let is_ended = ended_vault.as_ref() == Some(vault);
+            settle_mounts(vault, if is_ended { StagedChanges::Discard } else { StagedChanges::Upload }).await?;
             // Deleting a vault revokes all its devices.
-            let is_ended = ending.as_ref().is_some_and(|session| session.folder() == vault);
             let nightly = Nightly::of(vault)?;
             let needs_one = !is_ended
                 && nightly.has_device_to_revoke()
@@ -161,6 +175,9 @@ impl CheckedLeave<'_> {
         // This writes to the vault. Any sooner, that data might be spread too widely for the node to become empty.
         for (nightly, passphrase) in &nightlies {
             nightly.retiring.revoke(*host, passphrase, Occasion::Leave).await;
+        }
+        for vault in vaults.iter().filter(|vault| ended_vault.as_ref() != Some(*vault)) {
+            settle_mounts(vault, StagedChanges::Upload).await?;
         }
         let erased = self.empties && !about.as_ref().is_some_and(|about| about.governs);
         if node.is_set_up() {

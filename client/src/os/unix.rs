@@ -145,7 +145,8 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) fn start(program: &Path, arrange: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
-        let mut watchdog = tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 3; kill -9 0"));
+        let mut watchdog =
+            tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 10; kill -9 0"));
         let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
         let group = watchdog.id().ok_or(io::ErrorKind::NotFound)? as i32;
         let spawn = |politely: &[&str]| {

@@ -1,7 +1,7 @@
 //! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them. After
 //! `lock-key`, each command that needs the key reads them too.
 
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::Context;
@@ -18,10 +18,13 @@ use crate::identity;
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
     let text = key::words(key)?;
-    // A closed pipe is an error here, because nothing else asks for the words to be written down.
-    let mut out = io::stdout().lock();
-    let shown = out.write_all(text.as_bytes()).and_then(|()| out.flush());
-    shown.context("the words of the cluster's key could not be shown: 'potluck node show-key' shows them")
+    let advice = "the words of the cluster's key could not be shown: 'potluck node show-key' shows them";
+    super::print(&text).context(advice)?;
+    // Nothing else asks for the words to be written down.
+    if potluck_process::output::is_closed() {
+        eprintln!("warning: {advice}");
+    }
+    Ok(())
 }
 
 fn read() -> anyhow::Result<[u8; 32]> {

@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -39,6 +40,8 @@ pub struct Done {
     command: String,
     /// Its exit code; none if a signal ended it.
     pub code: Option<i32>,
+    /// The signal that ended it.
+    pub signal: Option<i32>,
     /// What it wrote to standard output.
     pub out: String,
     /// What it wrote to standard error.
@@ -193,7 +196,15 @@ impl Running {
         let status = self.ended(Instant::now() + patience)?;
         let time = self.began.elapsed();
         let (out, err) = (text(self.out.take())?, text(self.err.take())?);
-        Ok(Done { command: self.command.clone(), code: status.code(), out, err, used: self.used, time })
+        Ok(Done {
+            command: self.command.clone(),
+            code: status.code(),
+            signal: status.signal(),
+            out,
+            err,
+            used: self.used,
+            time,
+        })
     }
 
     /// Kills it with SIGKILL, and returns when it is gone.

@@ -31,7 +31,7 @@ const PARTLY: i32 = 3;
 const KEYS: i32 = 4;
 const NODES_AWAY: i32 = 5;
 const DAMAGED: i32 = 6;
-const INTERRUPTED: i32 = 130;
+const SIGTERM: i32 = 15;
 
 const MIB: usize = 1 << 20;
 
@@ -325,14 +325,14 @@ fn a_check_says_what_is_there() {
 fn an_interrupted_backup_goes_on_where_it_was() {
     let (_cluster, client) = cluster();
     let bytes = noise(7, 24 * MIB);
-    let words = ["backup", "--json", "--stdin-name", "dump.sql", "-"];
+    let words = ["backup", "--json", "--stop-timeout", "1h", "--stdin-name", "dump.sql", "-"];
     let (running, mut pipe) = client.start_fed(words).unwrap();
     pipe.write_all(&bytes[..16 * MIB]).unwrap();
     running.terminate().unwrap();
     // It may keep reading until it handles the signal.
     while pipe.write_all(&bytes[16 * MIB..17 * MIB]).is_ok() {}
     let cut = running.wait(PATIENCE).unwrap();
-    assert_eq!(cut.code, Some(INTERRUPTED), "{cut}");
+    assert_eq!(cut.signal, Some(SIGTERM), "{cut}");
     let kept = objects(&client.run(["snapshots", "--json"]).unwrap().ok().unwrap());
     assert_eq!((kept.len(), &kept[0]["complete"]), (1, &false.into()));
 
@@ -476,11 +476,11 @@ fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     let before = stored(&cluster).unwrap();
     // Larger than the upload window, so the start arrives before the end is read.
     fs::write(&film, noise(2, 160 * MIB)).unwrap();
-    let running = client.start(words.into_iter().chain(["--limit-upload", "16MB"])).unwrap();
+    let running = client.start(words.into_iter().chain(["--limit-upload", "16MB", "--stop-timeout", "1h"])).unwrap();
     cluster.until("a part of it is on disk", PATIENCE, |cluster| Ok(stored(cluster)? > before)).unwrap();
     running.terminate().unwrap();
     let cut = running.wait(PATIENCE).unwrap();
-    assert_eq!(cut.code, Some(INTERRUPTED), "{cut}");
+    assert_eq!(cut.signal, Some(SIGTERM), "{cut}");
     assert!(restored(&[]).0 == old);
     let kept = objects(&client.run(["snapshots", "--json"]).unwrap().ok().unwrap());
     assert_eq!((kept.len(), &kept[1]["complete"]), (2, &false.into()));

@@ -5,14 +5,14 @@ use std::collections::{BTreeSet, HashSet};
 use bytes::Bytes;
 
 use super::ErasePreview;
+use super::contents::CONTENTS_LIMIT;
 use super::rewriting::Target;
 use crate::computers::facts::series_of;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
-/// Most contents that are looked for, in some 70 MB of memory, and most places that are named.
-const CONTENTS: usize = 1_000_000;
+/// Most places that are named.
 const NAMED: usize = 20;
 
 /// Where the contents of an erased path stay.
@@ -58,13 +58,17 @@ pub(super) async fn find(
         trees
     };
     let mut contents = HashSet::new();
-    each_file(session, &trees_of(preview.snapshots.clone(), preview.in_present_files), |key, file| {
-        if target.holds(key) && contents.len() < CONTENTS {
-            contents.insert(session.content_id(file));
-        }
-    })
+    each_file(
+        session,
+        &trees_of(preview.entirely_erased().cloned().collect(), preview.in_present_files),
+        |key, file| {
+            if target.holds(key) && contents.len() < CONTENTS_LIMIT {
+                contents.insert(session.content_id(file));
+            }
+        },
+    )
     .await?;
-    let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS };
+    let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
     each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
         if !target.holds(key) && contents.contains(&session.content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());

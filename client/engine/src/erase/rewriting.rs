@@ -25,6 +25,14 @@ pub(super) struct Target {
     pub(super) name: String,
 }
 
+/// How much of the path goes out of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    All,
+    /// Only the files whose contents the erasing computer has had there too.
+    SharedContents,
+}
+
 impl Target {
     pub(super) fn of(path: &[u8]) -> Result<Self, SessionError> {
         let file = path::file(path)?;
@@ -58,41 +66,70 @@ impl Target {
         Ok(reader.open(file).read_at(0, HEADER.len()).await? == HEADER)
     }
 
+    /// Visits all that a tree has at the path and below it, and a database's journals.
+    pub(super) async fn each_entry(
+        &self,
+        reader: &Reader,
+        mut visit: impl FnMut(&Bytes, &Entry),
+    ) -> Result<(), SessionError> {
+        let mut files = vec![self.file.clone()];
+        if self.is_database_in(reader).await? {
+            files.extend(COMPANION_SUFFIXES.map(|ending| databases::key_of(&self.file, ending)));
+        }
+        for key in files {
+            if let Some(entry) = reader.get(&key).await? {
+                visit(&key, &entry);
+            }
+        }
+        let mut scan = reader.scan(self.folder.clone());
+        while let Some((key, entry)) = scan.next().await? {
+            visit(&key, &entry);
+        }
+        Ok(())
+    }
+
     pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
         let is_erased = |named: &Bytes| path::dir(named).is_ok_and(|key| key.starts_with(&self.folder));
         !snapshot.paths.is_empty() && !snapshot.is_of_present_files() && snapshot.paths.iter().all(is_erased)
     }
 
-    /// Returns the new id. A snapshot of nothing else is forgotten.
+    /// Removes the whole path, or `only` these files in it. Returns the new id.
+    ///
+    /// A snapshot of nothing but the path is forgotten.
     pub(super) async fn rewrite(
         &self,
         writer: &mut Writer,
         reader: &Reader,
         old: &ListedSnapshot,
+        only: Option<&[Bytes]>,
     ) -> Result<Option<String>, SessionError> {
         let mut header = old.snapshot.clone();
-        if self.is_all_of(&header) {
+        if only.is_none() && self.is_all_of(&header) {
             return writer.forget([old.key.clone()]).await.map(|()| None);
         }
         let mut draft = Draft::after(Some(&header));
-        if self.is_database_in(reader).await? {
+        for key in only.unwrap_or_default() {
+            writer.draw(&mut draft, key.clone(), None).await?;
+        }
+        if only.is_none() && self.is_database_in(reader).await? {
             for ending in COMPANION_SUFFIXES {
                 writer.draw(&mut draft, databases::key_of(&self.file, ending), None).await?;
             }
         }
-        if reader.get(&self.file).await?.is_some() {
+        if only.is_none() && reader.get(&self.file).await?.is_some() {
             writer.draw(&mut draft, self.file.clone(), None).await?;
         }
+        let removed_folder = only.is_none().then_some(&self.folder);
         // A half-sent file has no name, so each may be one of these.
-        for prefix in [self.folder.clone(), HALF_SENT_PREFIX.into()] {
+        for prefix in removed_folder.cloned().into_iter().chain([HALF_SENT_PREFIX.into()]) {
             let mut scan = Scan::new(reader.keys(), &header.files, prefix);
             while let Some((key, entry)) = scan.next(reader).await? {
-                if entry.kind == Kind::HALF_SENT || key.starts_with(&self.folder) {
+                if entry.kind == Kind::HALF_SENT || removed_folder.is_some_and(|folder| key.starts_with(folder)) {
                     writer.draw(&mut draft, key, None).await?;
                 }
             }
         }
-        let firsts = first_folder(reader, None).await?.zip(first_folder(reader, Some(&self.folder)).await?);
+        let firsts = first_folder(reader, None).await?.zip(first_folder(reader, removed_folder).await?);
         if let Some(((old_key, old_first), (key, mut first))) = firsts {
             if let Some(record) = Setup::record_in(&old_first).filter(|_| key != old_key) {
                 Setup::give(record.clone(), &mut first);
@@ -105,7 +142,11 @@ impl Target {
             if news.is_some() || recorded.is_some() || Gaps::names(&first, &self.name) {
                 let all = recorded.unwrap_or_else(|| Gaps::unnamed(header.left_out));
                 let gaps = Gaps::from_iter(
-                    all.all().iter().filter(|gap| !is_within(&gap.path, &self.name)).cloned().chain(news),
+                    all.all()
+                        .iter()
+                        .filter(|gap| only.is_some() || !is_within(&gap.path, &self.name))
+                        .cloned()
+                        .chain(news),
                 );
                 header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
                 gaps.give(&mut first, header.time_ms);

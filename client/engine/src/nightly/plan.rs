@@ -51,6 +51,7 @@ pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[Done]) -> Result<
         // After a failed backup it thins nothing out, but its prune may free the room that was lacking.
         Housekeeping => Ok(()),
         _ if has_failed(Recover) => Err(Skip::Recovering),
+        After if has_met(ExitCode::Interrupted) => Ok(()),
         _ if has_failed(Before) => Err(Skip::Unprepared),
         Backup | After => Ok(()),
         _ if has_failed(Backup) => Err(Skip::BackupFailed),
@@ -74,11 +75,10 @@ mod tests {
             (Backup, Ending::of(ExitCode::LeftOut), &all[..]),
             (Backup, crowded, &[Backup, Prune, Recode, After, Housekeeping]),
             (Backup, Ending::of(ExitCode::Missing), &[Backup, After, Housekeeping]),
-            // A closed pipe ends a step early, and its code is still a success.
-            (Backup, Ending::of_error(ExitCode::Success), &[Backup, After, Housekeeping]),
             (Backup, Ending::of(ExitCode::Unavailable), &[Backup, After]),
             (Backup, Ending::of(ExitCode::Interrupted), &[After]),
             (Before, Ending::of(ExitCode::Fault), &[Housekeeping]),
+            (Before, Ending::of(ExitCode::Interrupted), &[After]),
             (Recover, Ending::of(ExitCode::Unavailable), &[]),
             (Check, Ending::of(ExitCode::Damaged), &[Backup, Forget, Prune, After]),
         ] {

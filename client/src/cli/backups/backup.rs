@@ -5,15 +5,16 @@ mod summary;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::nightly::{Ending, ProfileError, Section};
-use potluck_proto::human::ByteSize;
+use potluck_process::signals::StopSignal;
+use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
@@ -24,7 +25,7 @@ use crate::cli::failure::Usage;
 use crate::cli::files::input::Piped;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
-use crate::cli::{process, signalled};
+use crate::cli::terminal::interruption::{self, signalled, signalled_again};
 use crate::machine::agent::settings;
 use crate::os::NameBytes;
 use crate::session::home::expanded;
@@ -39,8 +40,8 @@ const CONCURRENCY_LIMIT: u16 = 256;
 /// The highest zstd level that fits a backup's memory budget.
 const LEVEL_LIMIT: u16 = 19;
 
-/// Signals within this time count as one: `timeout` sends one to the program and one to its group.
-const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(250);
+/// How long a stopped backup may go on uploading. Container runtimes kill after ten seconds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -93,6 +94,9 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "LEVEL", default_value_t = ZSTD_LEVEL)]
     #[arg(value_parser = up_to::<i32, LEVEL_LIMIT>)]
     compression: i32,
+    /// After Ctrl-C or another signal, go on uploading what was already read for at most this long. Default: 5s
+    #[arg(long, value_name = "TIME")]
+    stop_timeout: Option<Span>,
     /// Only show what would be stored
     #[arg(long, short = 'n')]
     pub(crate) dry_run: bool,
@@ -159,6 +163,10 @@ impl Excludes {
 }
 
 impl Backup {
+    pub(crate) fn stop_timeout(&self) -> Duration {
+        self.stop_timeout.map_or(STOP_TIMEOUT, |span| span.0)
+    }
+
     pub(crate) fn read(section: &Section<'_>) -> Result<Self, ProfileError> {
         let concurrency = section.one("read-concurrency", up_to::<_, CONCURRENCY_LIMIT>)?;
         Ok(Self {
@@ -189,6 +197,7 @@ impl Backup {
             read_from: section.all("read-from", folder_and_snapshot)?,
             read_concurrency: concurrency.unwrap_or(BackupOptions::default().read_concurrency),
             compression: section.one("compression", up_to::<_, LEVEL_LIMIT>)?.unwrap_or(ZSTD_LEVEL),
+            stop_timeout: section.one("stop-timeout", str::parse)?,
             dry_run: section.switch("dry-run")?,
             setup: None,
             options: Options::read(section)?,
@@ -251,8 +260,45 @@ fn host(typed: &str) -> Result<String, String> {
     }
 }
 
-/// Only a dry run has no result.
+/// Lets a signal stop a backup that has begun to read files.
+struct StopHandle {
+    stop: Arc<AtomicBool>,
+    warn: Box<dyn Fn(&str) + Send + Sync>,
+}
+
+/// Only a dry run and a backup that was cut off have no result.
+///
+/// At a signal the backup reads no further, and commits an incomplete snapshot. If the uplink is too slow for that, or
+/// a second signal comes, it is cut off. The next backup then finds the uploaded stripes through the catalog.
 pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Result<(Ending, Option<BackedUp>)> {
+    let handle = OnceLock::<StopHandle>::new();
+    let timeout = args.stop_timeout();
+    let cut_off = async {
+        // The backup first reads its lists of files, which blocks. Until then a signal may simply end the process.
+        tokio::task::yield_now().await;
+        signalled().await;
+        if let Some(StopHandle { stop, warn }) = handle.get() {
+            stop.store(true, Ordering::Relaxed);
+            let limit = human::span(timeout);
+            warn(&format!("stopping within {limit}; the next backup resumes from here. Ctrl-C again quits at once"));
+            let _ = tokio::time::timeout(timeout, signalled_again()).await;
+        }
+    };
+    tokio::select! {
+        // Ctrl-C also ends a program that feeds the backup. The end of its output must not count as a whole file.
+        biased;
+        () = cut_off => {}
+        ended = Box::pin(store(context, args, &handle)) => return ended,
+    }
+    let remains = "The data that was uploaded is kept: run the same command again to resume.";
+    Ok((Ending::of_error(interruption::report(context.screen, remains)), None))
+}
+
+async fn store(
+    context: &Context<'_>,
+    args: Backup,
+    handle: &OnceLock<StopHandle>,
+) -> anyhow::Result<(Ending, Option<BackedUp>)> {
     let screen = context.screen;
     let options = BackupOptions {
         tags: tags::normalized(tags::each_tag(&args.tag))?,
@@ -270,7 +316,8 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     let backup = archive::Backup::new(&session, &source, options).describing(args.setup);
     let started = if args.dry_run { None } else { Some(backup.start(screen).await?) };
     let begun = Instant::now();
-    let total = if screen.measures() { source.size() } else { 0 };
+    // This walk blocks, and can take minutes.
+    let (total, _) = if screen.measures() { source.size_while(|| StopSignal::caught().is_none()) } else { (0, false) };
     backup.progress.total.store(total, Ordering::Relaxed);
     let mut console = Console::new(screen, Job::Backup, total);
     console.meter.follow(&backup.progress, &session);
@@ -284,7 +331,10 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
         return Ok((ending, None));
     };
     let reporter = |event: Event<'_>| match event {
-        Event::Stoppable => process::spawn(stop_on_signal(backup.stop.clone(), console.meter.warner(screen))),
+        Event::Stoppable => {
+            handle
+                .get_or_init(|| StopHandle { stop: backup.stop.clone(), warn: Box::new(console.meter.warner(screen)) });
+        }
         Event::Patterns(mut warnings) if is_nightly => {
             // An excluded file is often meant to go, as the recovery sheet is. A folder may only have a new name.
             warnings.unmatched.retain(|it| !it.is_path || Path::new(&it.text).extension().is_none());
@@ -302,16 +352,4 @@ pub(crate) async fn backup(context: &Context<'_>, args: Backup) -> anyhow::Resul
     print_summary(context, &session, &done, begun.elapsed())?;
     session.close().await;
     Ok((Ending::of_backup(&done), Some(done)))
-}
-
-/// The first signal stops the backup and keeps its work. The second ends the process.
-async fn stop_on_signal(stop: Arc<AtomicBool>, warn: impl Fn(&str)) {
-    signalled().await;
-    stop.store(true, Ordering::Relaxed);
-    warn("stopping after the data read so far is stored; the next backup resumes there. Ctrl-C again quits at once");
-    tokio::time::sleep(SIGNAL_DEBOUNCE).await;
-    if process::Hosted::current().is_none() {
-        crate::os::interrupted().await;
-        std::process::exit(ExitCode::Interrupted.number().into());
-    }
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
+use potluck_process::output::is_closed_pipe;
 
 use super::selection::{FilterFlags, tell_of_others};
 use crate::archive::temporary::TempFile;
@@ -17,6 +18,7 @@ use crate::cli::files::restored::{conclude, explain, report_displaced};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
 use crate::session::home::expanded;
+use crate::tasks::TaskError;
 use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
 use crate::tasks::lookup::find_of_machine;
 use crate::tasks::selection::{keep_those_of, pick};
@@ -105,7 +107,13 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         (None, None) => Box::new(io::stdout()),
     };
     let format = if dump.archive == Format::Zip { ArchiveFormat::Zip } else { ArchiveFormat::Tar };
-    let Dumped { left_out, lost, unlisted, .. } = task::dump(&reader, (key, entry), format, to, &console).await?;
+    let Dumped { left_out, lost, unlisted, .. } = match task::dump(&reader, (key, entry), format, to, &console).await {
+        // Nobody wants the rest, but what has failed so far still counts.
+        Err(TaskError::Io(error) | TaskError::ArchiveUnwritten(error)) if is_closed_pipe(&error) => {
+            return Ok(ExitCode::of_left_out(console.left_out_count()));
+        }
+        dumped => dumped?,
+    };
     drop(console);
     if let Some((temporary, place)) = temporary {
         temporary.finish(place).with_context(|| cannot(place))?;

@@ -5,6 +5,7 @@ mod forget;
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_process::output;
 use serde_json::json;
 
 pub(crate) use self::forget::{Forget, forget};
@@ -139,7 +140,9 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
     let (old, new) = (reader(&diff.old)?, reader(&diff.new)?);
     let (mut differences, screen) = (old.differences(&new), context.screen);
     let mut unlisted = Unlisted::default();
-    while let Some(difference) = unlisted.difference(&mut differences).await? {
+    while !output::is_closed()
+        && let Some(difference) = unlisted.difference(&mut differences).await?
+    {
         let mark = match (&difference.left, &difference.right) {
             (None, _) => "+",
             (_, None) => "-",

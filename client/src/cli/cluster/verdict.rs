@@ -1,6 +1,6 @@
 //! Shows the verdict. The judgement itself is [`potluck_proto::verdict`].
 
-use std::io::{self, ErrorKind};
+use std::io;
 
 use owo_colors::Style;
 use potluck_proto::verdict::{Answer, Verdict};
@@ -30,9 +30,5 @@ pub(crate) fn print(screen: &Screen, verdict: &Verdict, tables: &[Table]) -> io:
     let mut lines = vec![format!("Is the data safe? {}", painted(screen, verdict))];
     lines.extend(verdict.advice.clone());
     lines.extend(tables.iter().map(|table| format!("\n{}", table.render(screen))));
-    match screen.line(lines.join("\n")) {
-        // A closed pipe, as with `head`, must not turn the verdict's exit code into 0.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        printed => printed,
-    }
+    screen.line(lines.join("\n"))
 }

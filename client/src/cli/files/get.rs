@@ -1,12 +1,12 @@
 //! `potluck get` and `potluck cat`: fetch files from the vault.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_process::output;
 
 use super::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use super::target::{self, Source};
@@ -75,12 +75,13 @@ async fn write_out(reader: &Reader, path: &OsStr) -> anyhow::Result<()> {
         return Err(SessionError::WrongKind { path: human::name(path.as_bytes()), is: "a folder, not a file" }.into());
     }
     let mut stream = reader.open(entry).stream(0..u64::MAX);
-    while let Some(bytes) = stream.next().await {
+    while !output::is_closed()
+        && let Some(bytes) = stream.next().await
+    {
         // A pipe's reader may be slow. The network keeps running on other threads meanwhile.
         let bytes = bytes.with_context(|| format!("cannot read all of {}", human::name(path.as_bytes())))?;
-        tokio::task::block_in_place(|| io::stdout().lock().write_all(&bytes))?;
+        tokio::task::block_in_place(|| output::write(|out| out.write_all(&bytes)))?;
     }
-    io::stdout().lock().flush()?;
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::fmt::{Display, Write};
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_process::output;
 
 use crate::archive::Unlisted;
 use crate::cli::context::Context;
@@ -105,14 +106,16 @@ impl Rows<'_> {
                 self.add(&key, &entry, &key, reader).await?;
             } else if ls.recursive {
                 let mut scan = reader.scan(key.clone());
-                while let Some((found, entry)) = self.lacking.entry(&mut scan).await? {
+                while !output::is_closed()
+                    && let Some((found, entry)) = self.lacking.entry(&mut scan).await?
+                {
                     if found != key {
                         self.add(&found, &entry, &found, reader).await?;
                     }
                 }
             } else {
                 let mut listing = reader.list(&key)?;
-                loop {
+                while !output::is_closed() {
                     let listed = match listing.next().await {
                         Ok(Some(listed)) => listed,
                         Ok(None) => break,

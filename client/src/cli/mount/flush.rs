@@ -110,7 +110,8 @@ async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], req
     worst
 }
 
-async fn upload(
+/// Has the cluster take the changes of one staging folder. It opens the `session` once that is needed.
+pub(super) async fn upload(
     context: &Context<'_>,
     (vault, session): (&VaultFolder, &mut Option<Session>),
     place: &Place,

@@ -14,8 +14,10 @@ use super::recovering;
 use super::step::{Step, Task, backup_vaults, cause};
 use crate::cli::backups::undelete::end_undone_erasures;
 use crate::cli::context::Context;
+use crate::cli::failure::Interrupted;
 use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
+use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
 use crate::machine::scheduled::had_nightly;
 use crate::session::{Choices, Lineage, Session, VaultFolder};
@@ -49,7 +51,11 @@ impl ProfileRun<'_> {
         let Context { screen, options, environment, .. } = self.context;
         let nightly = nightly_vault(self.path);
         if let Some((_, vault)) = nightly.as_ref().filter(|(_, vault)| !Choices::of(vault).erased.is_empty()) {
-            Box::pin(self.follow_erasures(vault)).await;
+            tokio::select! {
+                biased;
+                () = signalled() => {}
+                () = Box::pin(self.follow_erasures(vault)) => {}
+            }
         }
         let mut profile = match &nightly {
             // A profile that has vanished is a failure. One that was never written has no folders yet.
@@ -67,7 +73,12 @@ impl ProfileRun<'_> {
         let has_no_files = profile.backup().is_ok_and(|backup| !backup.has_files());
         report.is_idle = is_retired || (self.is_agents && (waits || has_no_files));
         let is_idle = report.is_idle;
+        // From here on no signal may end the process before `after` has run.
+        let is_interrupted = interruption::has_come();
         let facts = |has_work: bool| StepFacts { has_work: has_work && !is_idle, ..StepFacts::default() };
+        if is_interrupted && report.plan(StepKind::Before, facts(true)).is_ok() {
+            self.give_up(Interrupted.into(), Duration::ZERO, report);
+        }
         if let (Ok(_), Some(command)) =
             (report.plan(StepKind::Before, facts(profile.before.is_some())), &profile.before)
         {
@@ -131,7 +142,13 @@ impl ProfileRun<'_> {
             let mut seen = Vec::new();
             for section in sections {
                 let Some(vault) = section.vault(screen).filter(|vault| !seen.contains(vault)) else { continue };
-                if has_leftovers(screen, &vault).await {
+                // A mount that hangs can take minutes to answer.
+                let has_changes = tokio::select! {
+                    biased;
+                    () = signalled() => false,
+                    has_changes = has_leftovers(screen, &vault) => has_changes,
+                };
+                if has_changes {
                     let options = Options { vault: Some(vault.name().into()), ..section.options.clone() };
                     steps.push(Step { kind, options, task: Task::Flush });
                 }
@@ -160,7 +177,7 @@ impl ProfileRun<'_> {
                 let is_whole = report.exit() == ExitCode::Success && report.gaps.iter().all(|gap| gap.accepted);
                 backup.setup = recovering::setup(self.path, is_whole && id.number == count, screen);
             }
-            // Carry on even if standard output is closed.
+            // Carry on even if standard output is on a full disk.
             let _ = screen.remark(format!("== {id}"));
             let begun = Instant::now();
             let ending = loop {
@@ -182,6 +199,8 @@ impl ProfileRun<'_> {
     fn prepare(&self, command: &str, report: &mut RunReport) {
         let begun = Instant::now();
         let error = match shell(command, ExitCode::Success) {
+            // It may have done a part of its work, which `after` undoes.
+            Ok(_) if interruption::has_come() => Interrupted.into(),
             Ok(status) if status.success() => return,
             Ok(status) => anyhow::anyhow!("the command before the run failed ({status}): nothing was done"),
             Err(error) => error,
@@ -191,7 +210,9 @@ impl ProfileRun<'_> {
 
     fn give_up(&self, error: anyhow::Error, took: Duration, report: &mut RunReport) {
         let ending = Ending::of_error(exit_code(Err(error), self.context.screen));
-        report.cause.get_or_insert(UNUSABLE);
+        if ending.code != ExitCode::Interrupted {
+            report.cause.get_or_insert(UNUSABLE);
+        }
         report.end(Done { step: StepId { kind: StepKind::Before, number: 1 }, ending, took });
     }
 
@@ -209,5 +230,5 @@ impl ProfileRun<'_> {
 fn shell(command: &str, code: ExitCode) -> anyhow::Result<ExitStatus> {
     let mut shell = crate::os::shell(command);
     shell.env("POTLUCK_EXIT_CODE", code.to_string());
-    tokio::task::block_in_place(|| shell.status()).context("cannot start a shell")
+    tokio::task::block_in_place(|| potluck_process::output::run(shell)).context("cannot start a shell")
 }

@@ -11,9 +11,11 @@ use super::passphrase_if_any;
 use crate::cli::context::Context;
 use crate::cli::failure::Interrupted;
 use crate::cli::machine::host;
+use crate::cli::mount::leaving;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;
+use crate::session::VaultFolder;
 use crate::{ExitCode, human, operations};
 
 #[derive(Debug, Args)]
@@ -64,7 +66,9 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     }
     let session = if ends_vault { Some(context.open_as_owner().await?) } else { None };
     let delete = async |session| Box::pin(delete_all(context, session, true)).await;
-    let left = checked.run(session, delete, |vault| passphrase_if_any(context, vault), Stdio::inherit()).await?;
+    let settle = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
+    let ask = |vault: &VaultFolder| passphrase_if_any(context, vault);
+    let left = Box::pin(checked.run(session, delete, settle, ask, Stdio::inherit())).await?;
     if screen.json {
         screen.object(&json!(left))?;
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
@@ -36,13 +37,25 @@ pub(crate) struct Console<'a> {
     pub(crate) meter: Meter,
     /// Warnings that a later pass of a restore must not repeat.
     shown: Mutex<HashSet<String>>,
+    left_out_count: AtomicU64,
 }
 
 impl<'a> Console<'a> {
     /// Starts a bar for `total` bytes; 0 means unknown.
     pub(crate) fn new(screen: &'a Screen, job: Job, total: u64) -> Self {
         let label = if matches!(job, Job::Restore { .. }) { "fetching" } else { "storing" };
-        Self { screen, job, meter: Meter::bytes(screen, label, total), shown: Mutex::default() }
+        Self {
+            screen,
+            job,
+            meter: Meter::bytes(screen, label, total),
+            shown: Mutex::default(),
+            left_out_count: AtomicU64::new(0),
+        }
+    }
+
+    /// How many files the job has left out so far.
+    pub(crate) fn left_out_count(&self) -> u64 {
+        self.left_out_count.load(Ordering::Relaxed)
     }
 
     /// Shows a warning about a file, which is the `nth` of its kind.
@@ -54,6 +67,7 @@ impl<'a> Console<'a> {
     }
 
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
+        self.left_out_count.fetch_add(1, Ordering::Relaxed);
         let (label, path) = (if self.job == Job::Backup { "not read" } else { "left out" }, human::path(path));
         // Whoever restores must learn of every file that has not come back.
         let is_lost = matches!((self.job, &reason), (Job::Restore { .. }, FileError::Session(_)));
@@ -94,7 +108,7 @@ impl Reporter for Console<'_> {
                 .warn(nth, format!("{}: the cluster has lost a part of it, which is stored anew", human::path(path))),
             Event::Replaced { path, moved_to, .. } if self.job == (Job::Restore { dry_run: true }) => {
                 let verb = if moved_to.is_some() { "move aside and replace" } else { "replace" };
-                // If standard output is closed, printing the summary fails too and ends the command.
+                // If standard output cannot be written, printing the summary fails too and ends the command.
                 let _ =
                     meter.aside(|| screen.remark(format!("would {verb} {}", human::name(path.as_os_str().as_bytes()))));
             }
@@ -122,6 +136,9 @@ impl Reporter for Console<'_> {
 /// Shows the events that read the same in every job and need no progress bar.
 impl Observer for Console<'_> {
     fn notice(&self, notice: Notice<'_>) {
+        if matches!(notice, Notice::NotPackable(_)) {
+            self.left_out_count.fetch_add(1, Ordering::Relaxed);
+        }
         self.meter.aside(|| self.screen.notice(notice));
     }
 }

@@ -310,7 +310,7 @@ impl Meter {
     }
 
     /// A function that any task can call to warn with the bar out of the way.
-    pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + 'static {
+    pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + Sync + 'static {
         let (bar, screen) = (self.bar.clone(), screen.clone());
         move |text| bar.suspend(|| screen.warn(text))
     }

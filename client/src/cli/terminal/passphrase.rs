@@ -136,10 +136,13 @@ fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<Strin
         return Err(missing(other_ways));
     }
     // This reads from the terminal itself, because standard input may be a file to store.
-    rpassword::prompt_password(prompt).map(Zeroizing::new).map_err(|error| match error.kind() {
-        // A command that catches signals survives Ctrl-C at the prompt.
-        std::io::ErrorKind::Interrupted => Interrupted.into(),
-        _ => missing(other_ways),
+    let prompt = prompt.to_owned();
+    super::prompt::typed(|| rpassword::prompt_password(prompt))?.map(Zeroizing::new).map_err(|error| {
+        match error.kind() {
+            // A command that catches signals survives Ctrl-C at the prompt.
+            std::io::ErrorKind::Interrupted => Interrupted.into(),
+            _ => missing(other_ways),
+        }
     })
 }
 

@@ -1,9 +1,11 @@
 //! Questions at the terminal, and text from standard input. Passphrases have a file of their own.
 
 use std::io::{BufRead, IsTerminal, Read};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::Context as _;
+use potluck_process::signals::StopSignal;
 use potluck_proto::text::{Text, bare};
 use zeroize::Zeroizing;
 
@@ -12,27 +14,33 @@ use crate::cli::failure::{Interrupted, Usage};
 /// Longest answer, token or recovery sheet that is read, in bytes.
 const LIMIT: u64 = 64 << 10;
 
-static IS_WAITING: AtomicBool = AtomicBool::new(false);
+/// How often a prompt looks for a signal.
+const SIGNAL_POLL: Duration = Duration::from_millis(20);
 
-/// Whether the command's thread waits for standard input, and so cannot heed a signal.
-pub(crate) fn is_waiting() -> bool {
-    IS_WAITING.load(Ordering::Relaxed)
-}
-
-fn typed<T>(read: impl FnOnce() -> T) -> T {
-    IS_WAITING.store(true, Ordering::Relaxed);
-    let answer = read();
-    IS_WAITING.store(false, Ordering::Relaxed);
-    answer
+/// Waits for a blocking `read` of the user's input, or for a signal. That leaves the read behind on its thread.
+pub(super) fn typed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
+    let (sender, answer) = mpsc::channel();
+    std::thread::Builder::new().spawn(move || _ = sender.send(read())).context("cannot start a thread")?;
+    while StopSignal::caught().is_none() {
+        match answer.recv_timeout(SIGNAL_POLL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            answer => return answer.context("the answer cannot be read"),
+        }
+    }
+    // The prompt's line has not ended.
+    eprint!("\n");
+    Err(Interrupted.into())
 }
 
 /// Prints a question and returns the answer without outer blanks; `None` if the input has ended.
 pub(crate) fn ask(question: &str) -> anyhow::Result<Option<Zeroizing<String>>> {
     eprint!("{question}");
-    let mut answer = Zeroizing::new(String::new());
-    let read =
-        typed(|| std::io::stdin().lock().take(LIMIT).read_line(&mut answer)).context("the answer cannot be read")?;
-    Ok((read > 0).then(|| Zeroizing::new(answer.trim().into())))
+    let line = typed(|| {
+        let mut line = Zeroizing::new(String::new());
+        std::io::stdin().lock().take(LIMIT).read_line(&mut line).map(|_| line)
+    })?;
+    let line = line.context("the answer cannot be read")?;
+    Ok((!line.is_empty()).then(|| Zeroizing::new(line.trim().into())))
 }
 
 /// Asks until `read` takes the answer. An empty one means `default`.
@@ -76,7 +84,7 @@ pub(crate) fn paste(what: &str) -> anyhow::Result<Zeroizing<String>> {
     if std::io::stdin().is_terminal() {
         eprintln!("Type or paste {what}, then press Ctrl-D on a line of its own:");
     }
-    typed(|| read_bounded(std::io::stdin().lock()))
+    typed(|| read_bounded(std::io::stdin().lock()))?
 }
 
 /// The text of a token, where `-` means standard input. One that is wrapped or written in groups is several `words`.

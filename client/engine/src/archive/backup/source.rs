@@ -153,8 +153,15 @@ impl<'a> Source<'a> {
     #[doc(hidden)]
     #[must_use]
     pub fn size_within(&self, time: std::time::Duration) -> (u64, bool) {
-        let (begun, mut walk) = (std::time::Instant::now(), self.walk());
-        let bytes = walk.by_ref().take_while(|_| begun.elapsed() < time).flatten().map(|found| found.size()).sum();
+        let begun = std::time::Instant::now();
+        self.size_while(|| begun.elapsed() < time)
+    }
+
+    /// The same as far as it is found while a condition holds, and whether that is all.
+    #[doc(hidden)]
+    pub fn size_while(&self, goes_on: impl Fn() -> bool) -> (u64, bool) {
+        let mut walk = self.walk();
+        let bytes = walk.by_ref().take_while(|_| goes_on()).flatten().map(|found| found.size()).sum();
         (bytes, walk.next().is_none())
     }
 

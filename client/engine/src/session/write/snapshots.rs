@@ -7,7 +7,7 @@ use std::io::Read;
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
-use potluck_proto::id::DeviceId;
+use potluck_proto::id::{DeviceId, Digest};
 
 use super::outcome::Stored;
 use super::unfinished::Taken;
@@ -117,7 +117,7 @@ impl Session {
     }
 
     /// The same for all entries with the same kind and bytes.
-    pub(crate) fn content_id(&self, entry: &Entry) -> impl Ord + std::hash::Hash + use<> {
+    pub(crate) fn content_id(&self, entry: &Entry) -> Digest {
         entry.content_id(&self.inner.keys)
     }
 

@@ -32,6 +32,15 @@ pub(crate) async fn run(
     erasing.run(&context.home, now, &progress, context.screen).await
 }
 
+/// `None` unless other computers' files stay at the path.
+fn how_to_name_computers(erasing: &Erasing<'_>) -> Option<String> {
+    let flags = erasing.preview.kept_files.keys().map(|host| format!("--host {}", human::shell_word(host)));
+    let flags = Vec::from_iter(flags).join(", and again with ");
+    (!flags.is_empty()).then(|| {
+        format!("what only another computer has had at that path stays. To erase that too, run this again with {flags}")
+    })
+}
+
 pub(super) async fn erase(
     context: &Context<'_>,
     typed: &Path,
@@ -46,16 +55,23 @@ pub(super) async fn erase(
     let above = written.parent().and_then(|above| potluck_proto::os::canonical(above).ok());
     let mut erasing = Erasing::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
     if let Some((above, name)) = above.zip(written.file_name()).filter(|_| erasing.preview.is_empty()) {
-        erasing = Erasing::plan(&session, as_stored(&above.join(name)).as_os_str().as_bytes(), host).await?;
+        let resolved = Erasing::plan(&session, as_stored(&above.join(name)).as_os_str().as_bytes(), host).await?;
+        if !resolved.preview.is_empty() || erasing.preview.kept_files.is_empty() {
+            erasing = resolved;
+        }
     }
+    let name = human::name(&erasing.path);
+    let advice = how_to_name_computers(&erasing);
     if erasing.preview.is_empty() {
-        let text = format!(
-            "no backup has {}: 'potluck find NAME' looks for a name. If a forgotten backup has it, \
-             'potluck prune --now --max-unused 0' ends that",
-            human::name(&erasing.path)
-        );
+        let text = match &advice {
+            Some(advice) => format!("nothing was erased, as no backup of this computer has {name}, and {advice}"),
+            None => format!(
+                "no backup has {name}: 'potluck find NAME' looks for a name. If a forgotten backup has it, \
+                 'potluck prune --now --max-unused 0' ends that"
+            ),
+        };
         ensure!(!dry_run && Erasure::is_unfinished(&session), Missing(text));
-        screen.note("no backup has that path, so this only finishes an earlier erasure");
+        screen.note("no backup of this computer has that path, so this only finishes an earlier erasure");
     } else if !dry_run && !screen.json && std::io::stdin().is_terminal() {
         prompt::agree(&(erasing.sentences()?.join("\n") + "\n"))?;
     } else {
@@ -72,6 +88,9 @@ pub(super) async fn erase(
         sentences.iter().try_for_each(|sentence| screen.remark(sentence))?;
         code = ExitCode::of_left_out(erased.blocks_left);
         object["erased"] = json!(erased);
+    }
+    if let Some(advice) = advice {
+        screen.warn(advice);
     }
     if !erasing.other_places.paths.is_empty() {
         screen.warn("to erase the same contents at another place too, run 'potluck forget --erase' with that path");

@@ -90,7 +90,8 @@ pub(crate) struct Forget {
         requires = "prune"
     )]
     accept_loss: Vec<String>,
-    /// Instead, erase this file or folder from all snapshots, or from those of --host, and from the nightly backup
+    /// Instead, erase this file or folder from the snapshots and the nightly backup. Contents that only another
+    /// computer has had there stay. With --host, erase it from that computer's snapshots alone
     #[arg(long, value_name = "PATH")]
     erase: Option<PathBuf>,
     /// With --erase: end the delay of all deleted data, as 'potluck prune --now' does. It needs your words

@@ -1,8 +1,10 @@
 //! The errands about the member's own backups: erasing a path, and the remedies that have no errand of their own.
 
+use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
+use potluck_engine::erase::ErasePreview;
 use potluck_engine::health::Remedy;
 use potluck_engine::message::Message;
 
@@ -17,6 +19,28 @@ use crate::session::Progress;
 use crate::tasks::prune::{Prune, PruneOptions};
 use crate::{ExitCode, human};
 
+/// Asks whose backups lose the path. `None` is this computer's, with the same contents in those of the others.
+fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {
+    let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
+    let mut form = Form::question("From which computer’s backups?");
+    let mut choices = Vec::new();
+    if !erasing.preview.is_empty() {
+        form = if kept_files.is_empty() {
+            form.option("From all of them", "")
+        } else {
+            form.option("This computer’s files, from all backups", "Files that only another computer has had stay.")
+        };
+        choices.push(None);
+    }
+    for host in BTreeSet::from_iter(hosts.iter().chain(kept_files.keys())) {
+        let remark =
+            if kept_files.contains_key(host) { "That includes files that this computer never had." } else { "" };
+        form = form.option(format!("Only {}", human::name(host.as_bytes())), remark);
+        choices.push(Some(host.clone()));
+    }
+    page.until(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
+}
+
 pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
     let session = page.session().await?;
     ensure!(
@@ -25,17 +49,14 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     );
     let path = [b"/", key.strip_suffix(b"/").unwrap_or(key)].concat();
     let mut erasing = Erasing::plan(&session, &path, None).await?;
-    if erasing.preview.is_empty() {
+    let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
+    if erasing.preview.is_empty() && kept_files.is_empty() {
         // The page has found it among the deleted data.
         session.close().await;
         return free_deleted(page).await;
     }
-    if erasing.preview.hosts.len() > 1 {
-        let hosts = Vec::from_iter(erasing.preview.hosts.clone());
-        let form = Form::question("From which computer’s backups?").option("From all of them", "");
-        let form =
-            hosts.iter().fold(form, |form, host| form.option(format!("Only {}", human::name(host.as_bytes())), ""));
-        let host = page.until(form, |answer| Ok(answer.option.checked_sub(1).map(|at| hosts[at].clone())))?;
+    if hosts.len() > 1 || !kept_files.is_empty() {
+        let host = choose_computer(page, &erasing)?;
         erasing = Erasing::plan(&session, &path, host).await?;
     }
     let days = session.guard().delay.as_secs().div_ceil(86_400);
@@ -56,6 +77,7 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         false => Ok(()),
     })?;
     let (_, mut sentences) = erase::run(page.context, &erasing, now).await?;
+    let has_kept_files = !erasing.preview.kept_files.is_empty();
     let mut places = Vec::from_iter(erasing.other_places.paths);
     while !places.is_empty() {
         let form = Form::question("Other files have the same contents").option("Keep them", "");
@@ -72,7 +94,11 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     session.close().await;
     let sooner = "To get the room back at once, choose “Free it now” under Storage.";
     let plain = sentences.iter().map(|it| it.plain.clone()).filter(|plain| !plain.is_empty());
-    let mut form = Form::last("It is removed").say_all(plain).say_all((!now).then(|| sooner.into()));
+    let others = "To remove another computer’s files too, press “Remove…” again, and choose that computer.";
+    let mut form = Form::last("It is removed")
+        .say_all(plain)
+        .say_all(has_kept_files.then(|| others.into()))
+        .say_all((!now).then(|| sooner.into()));
     form.details = Vec::from_iter(sentences.iter().filter(|it| it.has_details).map(|it| &it.text[..])).join("\n");
     page.show(form)
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::form::{Dialogue, Form, SHEET};
 use crate::cli::machine::host;
-use crate::cli::mount::staged::has_leftovers;
+use crate::cli::mount::leaving;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
@@ -22,10 +22,10 @@ use crate::human;
 use crate::machine::agent::OwnAgent;
 use crate::machine::join::{Admission, Join, JoinOptions};
 use crate::machine::{MachineError, copies};
-use crate::operations::leave::{CheckedLeave, Leave};
+use crate::operations::leave::{CheckedLeave, Leave, StagedChanges};
 use crate::operations::space::{self, SpaceChange};
 use crate::operations::ways::{self, Way, Wishes};
-use crate::session::Session;
+use crate::session::{Session, VaultFolder};
 
 const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -192,7 +192,8 @@ async fn carry_out(
     {
         bar.spawn(show_emptying(session, about.node.clone(), context.screen.clone()));
     }
-    Box::pin(checked.run(session, delete, |_| Ok(None), Stdio::null())).await.map(drop)
+    let settle = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
+    Box::pin(checked.run(session, delete, settle, |_| Ok(None), Stdio::null())).await.map(drop)
 }
 
 fn addresses(leave: &Leave<'_>) -> Option<String> {
@@ -221,11 +222,6 @@ pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
 
 pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let vault = page.context.folder()?;
-    let has_changes = has_leftovers(page.context.screen, &vault).await;
-    ensure!(
-        !has_changes,
-        Message::plain("changes in a mounted folder have not reached the club yet. Make a backup first")
-    );
     let leave = Leave::survey(host(page.context), None)?;
     let (checked, form) = foresee_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
     let form = form
@@ -233,6 +229,8 @@ pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
         .long_field_if(true, SHEET);
     page.until(form, |answer| page.take_words(&answer.text))?;
     carry_out(page, &leave, checked, false).await?;
+    // The leave has covered only the vaults in the node's cluster.
+    leaving::settle(page.context, &vault, StagedChanges::Upload).await?;
     std::fs::remove_dir_all(vault.path())
         .context(Message::plain("this computer has left, but its keys could not be deleted"))?;
     let form = Form::farewell("Potluck no longer starts on this computer")

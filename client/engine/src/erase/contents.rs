@@ -1,0 +1,77 @@
+//! Decides what an erasure takes from the snapshots of a computer that nobody has named.
+//!
+//! That computer may have other files at the same path, and its backups may be their only copy. So a file goes only if
+//! the erasing computer has had the same contents there. A file group goes only as a whole.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bytes::Bytes;
+use potluck_proto::id::Digest;
+
+use super::rewriting::Target;
+use crate::file_group::FileGroup;
+use crate::session::{Reader, Session, SessionError};
+use crate::vault::entry::Kind;
+
+/// Most contents that are remembered, in some 70 MB of memory. Further ones stay in other computers' snapshots.
+pub(super) const CONTENTS_LIMIT: usize = 1_000_000;
+
+/// The contents that a path has in the trees from which it is erased entirely.
+#[derive(Debug, Default, Clone)]
+pub(super) struct ErasedContents(HashSet<Digest>);
+
+/// The files at the path in another computer's snapshot.
+#[derive(Default)]
+pub(super) struct Division {
+    pub(super) erased: Vec<Bytes>,
+    pub(super) erased_bytes: u64,
+    /// How many stay.
+    pub(super) kept: u64,
+}
+
+impl ErasedContents {
+    pub(super) async fn add(&mut self, session: &Session, target: &Target, tree: &Reader) -> Result<(), SessionError> {
+        target
+            .each_entry(tree, |_, entry| {
+                if entry.kind != Kind::Dir && self.0.len() < CONTENTS_LIMIT {
+                    self.0.insert(session.content_id(entry));
+                }
+            })
+            .await
+    }
+
+    pub(super) async fn divide(
+        &self,
+        session: &Session,
+        target: &Target,
+        tree: &Reader,
+    ) -> Result<Division, SessionError> {
+        let mut division = Division::default();
+        let mut shared = Vec::new();
+        let mut kept_groups = BTreeSet::new();
+        target
+            .each_entry(tree, |key, entry| {
+                if entry.kind == Kind::Dir {
+                    return;
+                }
+                if self.0.contains(&session.content_id(entry)) {
+                    shared.push((key.clone(), entry.size));
+                } else {
+                    division.kept += 1;
+                    kept_groups.extend(FileGroup::of(key));
+                }
+            })
+            .await?;
+        for (key, size) in shared {
+            // The path may also be only a part of a group, whose other members stay.
+            let stays = |group: FileGroup| kept_groups.contains(&group) || !target.holds(group.root());
+            if FileGroup::of(&key).is_some_and(stays) {
+                division.kept += 1;
+            } else {
+                division.erased.push(key);
+                division.erased_bytes = division.erased_bytes.saturating_add(size);
+            }
+        }
+        Ok(division)
+    }
+}

@@ -1,0 +1,62 @@
+//! Keeps a computer from leaving while it has the only copy of changes that were made in a mount.
+
+use anyhow::Context as _;
+use potluck_engine::message::Message;
+
+use super::flush::upload;
+use crate::cli::context::Context;
+use crate::human;
+use crate::mount::{Place, Request};
+use crate::operations::leave::StagedChanges;
+use crate::session::VaultFolder;
+
+/// Succeeds only if the vault has no writable mount, and the cluster has all changes that are to be kept.
+pub(crate) async fn settle(context: &Context<'_>, vault: &VaultFolder, changes: StagedChanges) -> anyhow::Result<()> {
+    let places = Place::all(vault)?;
+    for place in &places {
+        // Programs could go on writing there after the upload.
+        let report = place.ask(Request::Status, |_| {}).await?;
+        if let Some(mounted) = report.and_then(|report| report.mounted) {
+            let path = human::path(mounted.as_ref());
+            anyhow::bail!(Message::new(
+                format!("Your files are still mounted at {path}. Unmount that folder, and try again."),
+                format!(
+                    "the vault is still mounted at {path}: run 'potluck umount {}', and then leave again",
+                    human::shell_word(&mounted)
+                ),
+            ));
+        }
+    }
+    let mut session = None;
+    let settled = async {
+        for place in &places {
+            if changes == StagedChanges::Upload {
+                let uploaded = upload(context, (vault, &mut session), place, Request::Flush).await;
+                uploaded.with_context(|| not_uploaded(place))?;
+            }
+            if let Some(remains) = place.remains() {
+                anyhow::bail!(Message::plain(format!("this computer cannot leave yet, because {remains}")));
+            }
+        }
+        Ok(())
+    };
+    let settled = Box::pin(settled).await;
+    if let Some(session) = session {
+        session.close().await;
+    }
+    settled
+}
+
+fn not_uploaded(place: &Place) -> Message {
+    let path = human::path(place.mountpoint());
+    let folder = human::path(place.folder());
+    Message::new(
+        format!(
+            "Changes made in {path} are only on this computer, and cannot be uploaded now. So it cannot leave yet."
+        ),
+        format!(
+            "cannot leave, as changes made in {path} are only on this machine. Try again when they can be uploaded. \
+             Or mount the vault there, copy them out, unmount it, and delete {folder}. The upload has failed"
+        ),
+    )
+}

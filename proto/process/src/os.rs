@@ -1,0 +1,18 @@
+//! The parts that differ between operating systems.
+
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
+
+pub(crate) use self::system::{Listener, caught, is_hung_up, raise, run_with_lasting_output};
+#[cfg(unix)]
+use self::unix as system;
+#[cfg(windows)]
+use self::windows as system;
+
+/// A signal's number on Unix. The first three are the same on all systems.
+pub(crate) type SignalNumber = i32;
+pub(crate) const HANG_UP: SignalNumber = 1;
+pub(crate) const INTERRUPT: SignalNumber = 2;
+pub(crate) const TERMINATE: SignalNumber = 15;

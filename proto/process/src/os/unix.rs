@@ -1,0 +1,7 @@
+//! Linux and macOS.
+
+mod signals;
+mod streams;
+
+pub(crate) use self::signals::{Listener, caught, raise};
+pub(crate) use self::streams::{is_hung_up, run_with_lasting_output};

@@ -1,0 +1,73 @@
+//! The signals that end a program: it cleans up, and then dies by the signal.
+//!
+//! An exit code would tell a shell that the program has dealt with Ctrl-C, and the script would go on to its next line.
+//! All terminating signals are treated alike. One that was ignored at the start, as under `nohup`, stays ignored.
+
+use std::io;
+
+use crate::os::{self, HANG_UP, INTERRUPT, SignalNumber, TERMINATE};
+
+/// A signal that asks the process to end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StopSignal(SignalNumber);
+
+impl StopSignal {
+    /// The first one that has arrived since the first [`StopSignals::catch`].
+    #[must_use]
+    pub fn caught() -> Option<Self> {
+        os::caught().map(Self)
+    }
+
+    /// Whether it is Ctrl-C.
+    #[must_use]
+    pub fn is_interrupt(self) -> bool {
+        self.0 == INTERRUPT
+    }
+
+    /// Ends the process as if the signal had not been caught. It runs no destructors.
+    pub fn die(self) -> ! {
+        os::raise(self.0)
+    }
+}
+
+/// Receives the signals that arrive after its creation.
+pub struct StopSignals(os::Listener);
+
+impl StopSignals {
+    /// From now on these signals do not end the process, so its `main` must call [`die_if_caught`]. Needs a runtime.
+    ///
+    /// # Errors
+    /// The system refuses a handler.
+    pub fn catch() -> io::Result<Self> {
+        os::Listener::new().map(Self)
+    }
+
+    /// Waits for the next one.
+    pub async fn next(&mut self) -> StopSignal {
+        StopSignal(self.0.next().await)
+    }
+}
+
+/// How a command has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandEnd {
+    /// A job that ends by itself, or any command whose cleaning up was cut short.
+    Job,
+    /// A command that runs until it is stopped has shut down cleanly.
+    ServiceStopped,
+    /// Such a command has failed.
+    ServiceFailed,
+}
+
+/// The last call of `main`. It returns if the exit code is to count.
+///
+/// For a service, Ctrl-C, SIGTERM and SIGHUP are the regular way to end, and its manager needs the exit code. But a
+/// script must not go on after Ctrl-C if the service has failed.
+pub fn die_if_caught(end: CommandEnd) {
+    let Some(signal) = StopSignal::caught() else { return };
+    match (end, signal.0) {
+        (CommandEnd::ServiceStopped, INTERRUPT | TERMINATE | HANG_UP) => {}
+        (CommandEnd::ServiceFailed, TERMINATE | HANG_UP) => {}
+        _ => signal.die(),
+    }
+}
