@@ -10,7 +10,7 @@ use std::time::Instant;
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::dht::{BOOTSTRAP_VARIABLE, Dht};
 use potluck_tests::life::script::Script;
-use potluck_tests::life::sequences::SequenceEvent;
+use potluck_tests::life::sequences::SequenceEvent::{self, Copy, Erase, Folders, Handover, Loss, Night, Rot, Theft};
 use potluck_tests::life::{self, Chronicle, LifeSeed, Report, Tally};
 use potluck_tests::sim;
 
@@ -264,42 +264,39 @@ fn no_sequence_gives_up_a_sound_version() {
     assert!(report.compared > 100 && report.yeses > 0, "{report:?}");
 }
 
-/// Lives a shrunk sequence. Its events are named too, as another way of drawing would give others.
-fn shrunk_sequence(seed: u64, events: &[(usize, &str)]) {
-    let steps = Some(events.iter().map(|(step, _)| *step).collect());
-    let chronicle = life::sequences::live(&LifeSeed { seed, steps }).unwrap().chronicle;
-    assert_eq!(chronicle.faults, BTreeMap::new());
-    assert!(events.iter().all(|(step, name)| chronicle.events[step].starts_with(name)), "{chronicle:?}");
+/// Lives a shrunk sequence. It names its events, so it outlasts a change in how they are drawn.
+fn shrunk_sequence(seed: u64, steps: &[(usize, SequenceEvent)]) {
+    assert_eq!(life::sequences::live_steps(seed, steps).unwrap().chronicle.faults, BTreeMap::new());
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_handover_moves_a_file_also_after_a_change_of_folders() {
-    shrunk_sequence(12, &[(2, "Folders"), (3, "Night"), (8, "Handover")]);
+    shrunk_sequence(12, &[(2, Folders), (3, Night), (8, Handover)]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_copy_gives_back_what_a_revoked_computer_had_stored() {
-    shrunk_sequence(7, &[(4, "Theft"), (9, "Copy"), (22, "Loss"), (23, "Theft")]);
+    shrunk_sequence(7, &[(4, Theft), (9, Copy), (22, Loss), (23, Theft)]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn rot_is_told_if_it_takes_the_place_of_lost_data_even_in_a_last_backup() {
-    shrunk_sequence(21, &[(4, "Rot"), (23, "Loss"), (24, "Handover")]);
+    shrunk_sequence(21, &[(4, Rot), (23, Loss), (24, Handover)]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_stolen_computer_does_not_take_the_name_of_one_whose_backups_it_has_erased() {
-    shrunk_sequence(670_151_030, &[(2, "Theft"), (14, "Handover")]);
+    shrunk_sequence(670_151_030, &[(2, Theft), (14, Handover)]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_folder_that_was_erased_just_before_a_handover_keeps_its_place() {
-    shrunk_sequence(274_690_202, &[(5, "Erase"), (8, "Handover"), (10, "Handover"), (12, "Erase")]);
+    shrunk_sequence(274_690_202, &[(5, Erase), (8, Handover), (10, Handover), (12, Erase)]);
 }
 
 /// Each run has a process of its own, as a soak's has.
@@ -359,8 +356,11 @@ fn fresh_seeds(soak: &str, threads: u64, live: impl Fn(&LifeSeed) -> (String, Ch
                     let began = Instant::now();
                     let (mut summary, Chronicle { events, faults, trace }) =
                         live(&LifeSeed { seed, steps: given_steps() });
+                    if !faults.is_empty() {
+                        summary += &format!("\n  {events:?}");
+                    }
                     for (kind, (count, first)) in faults {
-                        summary += &format!("\n  FAULT: {kind}, {count} times; {first}\n    {events:?}");
+                        summary += &format!("\n  FAULT: {kind}, {count} times; {first}");
                         failures.lock().entry(kind).or_insert((seed, Vec::from_iter(events.keys().copied())));
                     }
                     println!("seed {seed}: {:.1?}, trace {:.8}, {summary}", began.elapsed(), trace.to_string());

@@ -8,13 +8,26 @@
 //! 3. An erased file is in no backup, until the erasure is undone or a computer stores it again.
 //! 4. The answer is no Yes while a disk is absent, another computer has erased this one's files, or owed data is lost.
 //! 5. No folder counts as absent without a cause.
+//!
+//! Between those events lies daily `work`: `programs` change the `contents` of the disks and of both computers'
+//! `mounts`. The `invariants` compare all of that before and after each event:
+//!
+//! 6. Contents that were on a disk or readable in the vault still are, unless the member has meant to delete them.
+//! 7. Every file group is in a state that one computer really had. Reading a group does not change it.
+//! 8. An undelete brings deleted files back, and changes no others. A recovery from theft undoes the thief's changes.
+//! 9. An edit follows another computer's rename, or is a conflict.
 
 mod checks;
 mod computers;
+mod contents;
 mod events;
 mod files;
+mod invariants;
 mod model;
+mod mounts;
+mod programs;
 mod script;
+mod work;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +37,10 @@ use rand::rngs::StdRng;
 
 use self::computers::OwnComputer;
 use self::events::OpenGift;
+use self::invariants::ContentLedger;
 use self::model::VaultModel;
 pub use self::script::SequenceEvent;
+use self::work::OfflinePeriod;
 use super::desk::{self, Computer, DAY, Desk};
 use super::members::text;
 use super::{Chronicle, LifeSeed};
@@ -47,7 +62,7 @@ const DAYS: u32 = 1000;
 pub struct SequenceReport {
     /// Its events and faults.
     pub chronicle: Chronicle,
-    /// The events that have followed one another, with at most a night in between.
+    /// The events that have followed one another, with only nights and daily work in between.
     pub pairs: BTreeSet<[SequenceEvent; 2]>,
     /// How many files were compared after a restore.
     pub compared: usize,
@@ -65,17 +80,26 @@ struct SequenceLife {
     /// The computer of the member who gets the gifts.
     friend: Computer,
     gift: Option<OpenGift>,
+    offline: Option<OfflinePeriod>,
     model: VaultModel,
+    ledger: ContentLedger,
     rng: StdRng,
     report: SequenceReport,
 }
 
-/// Lives a sequence.
+/// Lives the sequence that a seed draws.
 pub fn live(seed: &LifeSeed) -> anyhow::Result<SequenceReport> {
+    let steps = script::draw(seed).into_iter().enumerate().filter(|(step, _)| seed.has(*step));
+    live_steps(seed.seed, &Vec::from_iter(steps))
+}
+
+/// Lives these events. The seed and each event's step number decide its details.
+pub fn live_steps(seed: u64, steps: &[(usize, SequenceEvent)]) -> anyhow::Result<SequenceReport> {
+    let seed = &LifeSeed::whole(seed);
     desk::simulate("sequence", seed.seed, DAYS, async |network, top| {
         let desk = Desk::set_up(network, top, seed.seed, MACHINES, "30d").await?;
         let mut life = SequenceLife::set_up(desk, seed.rng(1000)).await?;
-        if let Err(error) = life.follow(seed).await {
+        if let Err(error) = life.follow(seed, steps).await {
             life.fault("the life cannot go on", format!("{error:#}"));
         }
         life.report.chronicle.trace = life.desk.cluster.network.trace();
@@ -99,7 +123,9 @@ impl SequenceLife {
             desk,
             friend,
             gift: None,
+            offline: None,
             model: VaultModel::default(),
+            ledger: ContentLedger::default(),
             rng,
             report: SequenceReport::default(),
         };
@@ -107,10 +133,10 @@ impl SequenceLife {
         Ok(life)
     }
 
-    async fn follow(&mut self, seed: &LifeSeed) -> anyhow::Result<()> {
+    async fn follow(&mut self, seed: &LifeSeed, steps: &[(usize, SequenceEvent)]) -> anyhow::Result<()> {
         self.night(1).await?;
         let mut last = None;
-        for (step, event) in script::draw(seed).into_iter().enumerate().filter(|(step, _)| seed.has(*step)) {
+        for &(step, event) in steps {
             self.rng = seed.rng(step);
             if self.rng.random_ratio(2, 3) != self.here.is_first {
                 self.change_seats()?;
@@ -118,12 +144,19 @@ impl SequenceLife {
             self.report.chronicle.event(step, format!("{event:?} on {}", self.desk.device.host));
             if event == SequenceEvent::Night {
                 self.night(1).await?;
-            } else {
+            } else if SequenceEvent::PAIRED.contains(&event) {
                 let happened = self.happen(event).await?.then_some(event);
                 self.report.pairs.extend(last.zip(happened).map(<[_; 2]>::from));
                 last = happened;
+            } else {
+                self.happen(event).await?;
             }
-            self.check_lists().await?;
+            if event.may_change_snapshots() {
+                if self.is_offline() {
+                    self.change_seats()?;
+                }
+                self.check_lists().await?;
+            }
         }
         self.rng = seed.rng(1001);
         for days in LAST_PAUSES {
@@ -131,18 +164,27 @@ impl SequenceLife {
             self.check_lists().await?;
         }
         self.update_copy().await?;
+        self.audit().await?;
         self.check_contents().await?;
         self.count_thinned().await
     }
 
-    /// So many days pass, and then both agents run.
+    /// So many days pass, and then the agents run. A computer may stay offline over one night, and has no backup then.
     async fn night(&mut self, days: u32) -> anyhow::Result<()> {
+        if self.offline.is_some() && (days > 1 || self.rng.random()) {
+            self.reconnect().await?;
+        }
         self.receive_gift_that_ends_within(days).await?;
         self.desk.sleep(DAY * days).await;
         tokio::time::sleep(Duration::from_secs(20)).await;
-        self.back_up().await?;
+        if !self.is_offline() {
+            self.back_up().await?;
+        }
         self.change_seats()?;
-        self.back_up().await
+        if !self.is_offline() {
+            self.back_up().await?;
+        }
+        self.audit().await
     }
 
     fn now_ms(&self) -> u64 {

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::SequenceLife;
 use super::computers::OwnComputer;
+use super::contents::read_folder;
 use super::files::{FileTree, read_tree};
 use crate::life::members::text;
 use crate::life::processes::{field, objects};
@@ -18,7 +19,7 @@ impl SequenceLife {
     /// The time and the id of the newest backup of the computer on the desk. After an undo, it is the fuller version.
     pub(super) async fn newest_backup(&mut self) -> anyhow::Result<Option<(u64, String)>> {
         let listed = objects(&self.desk.run(&["snapshots"]).await?);
-        let own = listed.iter().filter(|it| it["host"] == self.here.host());
+        let own = listed.iter().filter(|it| it["host"] == self.here.host() && it["paths"][0] != "(present files)");
         let newest = own.max_by_key(|it| (it["time_ms"].as_u64(), it["entries"].as_u64()));
         Ok(newest.and_then(|it| Some((it["time_ms"].as_u64()?, it["id"].as_str()?.into()))))
     }
@@ -62,6 +63,7 @@ impl SequenceLife {
         fs::create_dir(&target)?;
         self.desk.attempt(&[&["restore", "--wait", "0s", "--target", &text(&target)], choice].concat()).await?;
         let files = read_tree(&target.join(self.home().strip_prefix("/")?))?;
+        self.check_groups("a group in a backup is in a state that no computer had", &read_folder(&target)?);
         fs::remove_dir_all(target)?;
         self.report.compared += files.len();
         Ok(files)

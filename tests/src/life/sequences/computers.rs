@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context;
 use potluck_engine::nightly::Profile;
@@ -17,6 +16,12 @@ use super::SequenceLife;
 use super::files::{DISK, FOLDERS, FileTree, MUSIC, read_tree};
 use crate::life::desk::Computer;
 use crate::life::members::text;
+use crate::life::processes::Device;
+
+/// The folders of the nightly backup.
+const KEPT_FOLDERS: [&str; 4] = ["Papers", "Photos", MUSIC, DISK];
+
+const CHANGED_BY_THEFT: &str = "a live file is not as it was before a theft";
 
 /// What the member has chosen to back up.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -57,6 +62,10 @@ impl OwnComputer {
         &self.computer.device.host
     }
 
+    pub(super) fn device(&self) -> &Device {
+        &self.computer.device
+    }
+
     pub(super) fn has_disk(&self) -> bool {
         self.mounted.as_deref() == Some(self.host())
     }
@@ -80,14 +89,14 @@ impl SequenceLife {
     /// What a backup that begins now should read.
     pub(super) fn kept_files(&self) -> anyhow::Result<FileTree> {
         let mut files = read_tree(&self.home())?;
-        files.retain(|path, _| FOLDERS.iter().any(|(folder, _)| path.starts_with(folder)));
+        files.retain(|path, _| KEPT_FOLDERS.iter().any(|folder| path.starts_with(folder)));
         files.retain(|path, _| self.here.keeps(path) && self.here.reaches(path));
         Ok(files)
     }
 
     pub(super) async fn set_computers_up(&mut self) -> anyhow::Result<()> {
         let home = text(&self.home());
-        let folders = ["Papers", "Photos", MUSIC, DISK].map(|folder| format!("{home}/{folder}"));
+        let folders = KEPT_FOLDERS.map(|folder| format!("{home}/{folder}"));
         for _ in 0..2 {
             for folder in FOLDERS.repeat(3) {
                 self.add_file(folder)?;
@@ -157,15 +166,33 @@ impl SequenceLife {
     }
 
     /// A new computer with a new disk takes the place of the one on the desk, which is returned.
-    pub(super) async fn recover(&mut self, flags: &[&str]) -> anyhow::Result<OwnComputer> {
+    fn seat_heir(&mut self) -> anyhow::Result<OwnComputer> {
         let computer = self.desk.buy(&format!("heir-{}", self.report.chronicle.events.len()))?;
         let mut heir = OwnComputer::new(computer, self.here.is_first);
         heir.choice = self.here.stored_choice.clone();
-        let old = self.seat(heir)?;
+        Ok(self.seat(heir)?)
+    }
+
+    /// What only these disks had is gone, and no command is to blame.
+    fn discard_disks(&mut self, old: &OwnComputer) -> anyhow::Result<()> {
+        fs::remove_dir_all(self.desk.top.join(format!("files-of-{}", old.host())))?;
+        if !old.has_disk() {
+            fs::remove_dir_all(self.desk.top.join(format!("disk-of-{}", old.host())))?;
+        }
+        self.accept_local_changes()
+    }
+
+    async fn recover(&mut self, old: &OwnComputer, flags: &[&str]) -> anyhow::Result<()> {
         self.desk.recover(old.host(), &self.home(), flags).await?;
         self.back_up().await?;
-        self.check_tree("a file has not come over to the new computer", &old, &read_tree(&self.home())?);
-        Ok(old)
+        self.check_tree("a file has not come over to the new computer", old, &read_tree(&self.home())?);
+        Ok(())
+    }
+
+    pub(super) async fn recover_from_loss(&mut self, flags: &[&str]) -> anyhow::Result<()> {
+        let old = self.seat_heir()?;
+        self.discard_disks(&old)?;
+        self.recover(&old, flags).await
     }
 
     /// The old computer is used once more after the new one has fetched its files.
@@ -174,13 +201,25 @@ impl SequenceLife {
         // newer versions aside.
         let is_quiet = self.here.choice == self.here.stored_choice
             && self.kept_files()? == self.model.latest_tree(self.here.host());
-        let old = self.recover(&["--replace"]).await?;
+        let old = self.seat_heir()?;
+        self.recover(&old, &["--replace"]).await?;
+        self.audit().await?;
+        if self.has_work_on_disk() && self.rng.random() {
+            self.work_on_disk()?;
+        }
         let heir = self.seat(old)?;
         if !self.here.has_disk() {
             self.exchange_disk()?;
         }
         self.add_file(FOLDERS[0])?;
         let former_place = self.move_file(FOLDERS[0].0, FOLDERS[1].0)?;
+        let has_worked = self.has_work_on_disk() && self.rng.random();
+        if has_worked {
+            self.work_on_disk()?;
+        }
+        self.accept_local_changes()?;
+        // Work may delete so many files that it counts as a large loss.
+        let is_quiet = is_quiet && !has_worked;
         self.back_up().await?;
         let old = self.seat(heir)?;
         self.back_up().await?;
@@ -194,14 +233,42 @@ impl SequenceLife {
         {
             self.fault("a handover leaves a moved file twice", text(&path));
         }
-        Ok(())
+        self.audit().await?;
+        self.discard_disks(&old)
     }
 
     /// The model hears nothing of the thief, so all that was owed stays owed.
     pub(super) async fn suffer_theft(&mut self) -> anyhow::Result<()> {
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        let since = jiff::Timestamp::from_second(self.now_ms().cast_signed() / 1000)?.to_string();
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        // Without a time, a recovery would also undo the member's own erasures.
+        let is_harmless = self.ledger.live.is_some() && !self.model.has_erased_files() && self.rng.random_ratio(1, 3);
+        if is_harmless {
+            self.lock_out_without_a_time().await?;
+        }
+        let since = jiff::Timestamp::from_millisecond(self.mark_time().await.cast_signed())?.to_string();
+        let before = self.live_files().readable;
+        if !is_harmless {
+            self.ravage_live_files().await?;
+            self.ravage_backups().await?;
+        }
+        self.recover_from_loss(&["--stolen", "--since", &since]).await?;
+        self.audit().await?;
+        self.check_live_files(CHANGED_BY_THEFT, &before);
+        Ok(())
+    }
+
+    /// The other computer revokes the one on the desk, whose thief has changed nothing.
+    async fn lock_out_without_a_time(&mut self) -> anyhow::Result<()> {
+        self.reconnect().await?;
+        let before = self.live_files().readable;
+        self.change_seats()?;
+        let sheet = self.desk.sheet();
+        self.run_if_whole(&["vault", "recover", "--stolen", "--yes", "--no-passphrase", "--sheet", &sheet]).await?;
+        self.audit().await?;
+        self.check_live_files(CHANGED_BY_THEFT, &before);
+        Ok(self.change_seats()?)
+    }
+
+    async fn ravage_backups(&mut self) -> anyhow::Result<()> {
         match self.rng.random_range(0..3) {
             0 => self.run_erasure("Papers").await?,
             1 => self.run_if_whole(&["forget", "--keep-last", "1", "--group-by", "nothing", "--prune"]).await?,
@@ -212,6 +279,6 @@ impl SequenceLife {
                 self.run_if_whole(&["agent", "work"]).await?
             }
         };
-        self.recover(&["--stolen", "--since", &since]).await.map(drop)
+        Ok(())
     }
 }

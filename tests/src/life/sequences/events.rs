@@ -36,18 +36,22 @@ impl SequenceLife {
         {
             return Ok(false);
         }
+        if self.is_offline() && !event.works_offline() {
+            self.reconnect().await?;
+        }
+        let mut has_happened = true;
         match event {
             SequenceEvent::Edit => self.edit()?,
             SequenceEvent::Move => {
                 let [from, to] = [(); 2].map(|()| self.any_folder().0);
-                return Ok(self.move_file(from, to)?.is_some());
+                has_happened = self.move_file(from, to)?.is_some();
             }
-            SequenceEvent::Rot => return self.rot(),
+            SequenceEvent::Rot => has_happened = self.rot()?,
             SequenceEvent::Disk => self.exchange_disk()?,
             SequenceEvent::Folders => self.change_folders()?,
+            SequenceEvent::LocalWork => self.work_on_disk()?,
             SequenceEvent::Tag => self.tag().await?,
-            SequenceEvent::Erase => return self.erase().await,
-            SequenceEvent::Undelete => self.undelete().await?,
+            SequenceEvent::Erase => has_happened = self.erase().await?,
             SequenceEvent::Gift => self.give().await?,
             SequenceEvent::Copy => self.update_copy().await?,
             SequenceEvent::Recode => {
@@ -57,13 +61,25 @@ impl SequenceLife {
             }
             SequenceEvent::Prune => _ = self.run_if_whole(&["prune", "--max-unused", "0"]).await?,
             SequenceEvent::Loss => self.lose_data().await?,
-            SequenceEvent::Theft => self.suffer_theft().await?,
-            SequenceEvent::Recovery => _ = self.recover(&[]).await?,
-            SequenceEvent::Handover => self.hand_over().await?,
-            SequenceEvent::Month => self.night(31).await?,
-            SequenceEvent::Night => self.night(1).await?,
+            SequenceEvent::Recovery => self.recover_from_loss(&[]).await?,
+            SequenceEvent::RestoreInPlace => self.restore_in_place().await?,
+            // These end with an audit of their own.
+            SequenceEvent::Undelete => return self.undelete(self.now_ms() - UNDONE_MS).await.map(|()| true),
+            SequenceEvent::Theft => return self.suffer_theft().await.map(|()| true),
+            SequenceEvent::Handover => return self.hand_over().await.map(|()| true),
+            SequenceEvent::Month => return self.night(31).await.map(|()| true),
+            SequenceEvent::Night => return self.night(1).await.map(|()| true),
+            SequenceEvent::MountWork => return self.work_in_mount().await.map(|()| true),
+            SequenceEvent::Offline => return self.go_offline().await.map(|()| true),
+            SequenceEvent::Deletion => return self.delete_and_undelete().await.map(|()| true),
+            SequenceEvent::MoveIn => return self.move_film_in().await.map(|()| true),
         }
-        Ok(true)
+        if event.works_offline() {
+            self.accept_local_changes()?;
+        } else {
+            self.audit().await?;
+        }
+        Ok(has_happened)
     }
 
     /// Runs a command that may fail only after the club has lost data.
@@ -92,7 +108,7 @@ impl SequenceLife {
         version.write(&self.home().join(format!("{folder}/file-{}.{ending}", version.number)))
     }
 
-    fn edit(&mut self) -> anyhow::Result<()> {
+    pub(super) fn edit(&mut self) -> anyhow::Result<()> {
         for deletes in [false, true, true] {
             let folder = self.any_folder();
             match self.any_file(folder.0)?.map(|path| self.home().join(path)) {
@@ -161,8 +177,8 @@ impl SequenceLife {
         Ok(exit)
     }
 
-    async fn undelete(&mut self) -> anyhow::Result<()> {
-        let since_ms = self.now_ms() - UNDONE_MS;
+    pub(super) async fn undelete(&mut self, since_ms: u64) -> anyhow::Result<()> {
+        let before = self.live_files().readable;
         let since = jiff::Timestamp::from_millisecond(since_ms.cast_signed())?.to_string();
         let is_partial = self.run_if_whole(&["undelete", "--since", &since]).await?.code != 0;
         self.model.undo(since_ms, is_partial);
@@ -173,6 +189,8 @@ impl SequenceLife {
                 }
             }
         }
+        self.audit().await?;
+        self.check_live_files("an undelete changes a file that was not deleted", &before);
         Ok(())
     }
 
@@ -232,6 +250,7 @@ impl SequenceLife {
         }
         tokio::time::sleep(Duration::from_secs(60)).await;
         self.model.lose_data();
+        self.ledger.note_loss();
         self.check_contents().await
     }
 }

@@ -95,6 +95,10 @@ impl VaultModel {
         self.files_mut().filter(|it| it.path.starts_with(folder)).for_each(|it| _ = it.erased_ms.get_or_insert(now_ms));
     }
 
+    pub(super) fn has_erased_files(&self) -> bool {
+        self.backups.iter().flat_map(|backup| &backup.files).any(|file| !file.is_there())
+    }
+
     pub(super) fn undo(&mut self, since_ms: u64, is_partial: bool) {
         let undoes = self.files_mut().any(|file| file.erased_ms >= Some(since_ms));
         self.has_undone_erasure |= undoes;

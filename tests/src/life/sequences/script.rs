@@ -1,12 +1,13 @@
 //! Draws a sequence's events from its seed. Each event draws its own details when it happens.
 
 use rand::RngExt;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::life::LifeSeed;
 
-/// Each script takes so many of all ordered pairs in turn, and as many by chance.
+/// Each script takes so many of all ordered pairs in turn, and so many by chance.
 const PAIRS: usize = 5;
+const RANDOM_PAIRS: usize = 2;
 
 /// It has no common divisor with the number of pairs, so each pair gets its turn.
 const STRIDE: usize = 101;
@@ -50,10 +51,22 @@ pub enum SequenceEvent {
     Month,
     /// Both agents run.
     Night,
+    /// Programs change notes, folders, a database and a repository on the computer's disk.
+    LocalWork,
+    /// They do that in its mount.
+    MountWork,
+    /// The computer loses its network, until it next needs the cluster. Both mounts are used meanwhile.
+    Offline,
+    /// A folder is deleted in the mount, work goes on, and `potluck undelete --since` follows.
+    Deletion,
+    /// `potluck restore`, `get` or `dump --target` write over the computer's own files.
+    RestoreInPlace,
+    /// A film that the vault has had before is moved into the mount, or is `put` and then removed.
+    MoveIn,
 }
 
 impl SequenceEvent {
-    /// All but the night, which may come between any two.
+    /// All but the night and the daily work, which may come between any two.
     pub const PAIRED: [Self; 17] = [
         Self::Edit,
         Self::Move,
@@ -73,6 +86,31 @@ impl SequenceEvent {
         Self::Handover,
         Self::Month,
     ];
+
+    /// The daily work. What has more cases is listed more often.
+    const DAILY: [Self; 11] = [
+        Self::LocalWork,
+        Self::LocalWork,
+        Self::MountWork,
+        Self::Offline,
+        Self::Offline,
+        Self::Offline,
+        Self::Deletion,
+        Self::RestoreInPlace,
+        Self::RestoreInPlace,
+        Self::MoveIn,
+        Self::MoveIn,
+    ];
+
+    /// Whether the computer needs no network for it.
+    pub(super) fn works_offline(self) -> bool {
+        use SequenceEvent::{Disk, Edit, Folders, LocalWork, MountWork, Move, Rot};
+        matches!(self, Edit | Move | Rot | Disk | Folders | LocalWork | MountWork)
+    }
+
+    pub(super) fn may_change_snapshots(self) -> bool {
+        !self.works_offline() && !matches!(self, Self::Offline | Self::RestoreInPlace | Self::MoveIn)
+    }
 }
 
 pub(super) fn draw(seed: &LifeSeed) -> Vec<SequenceEvent> {
@@ -82,7 +120,7 @@ pub(super) fn draw(seed: &LifeSeed) -> Vec<SequenceEvent> {
     let mut rng = seed.rng(2000);
     let first = seed.seed as usize % all * PAIRS;
     let mut pairs = Vec::from_iter((first..first + PAIRS).map(|turn| pair(turn * STRIDE)));
-    pairs.extend((0..PAIRS).map(|_| pair(rng.random_range(0..all))));
+    pairs.extend((0..RANDOM_PAIRS).map(|_| pair(rng.random_range(0..all))));
     pairs.shuffle(&mut rng);
     // A damaged vault refuses much, so most losses come late.
     if rng.random_ratio(2, 3) {
@@ -91,6 +129,9 @@ pub(super) fn draw(seed: &LifeSeed) -> Vec<SequenceEvent> {
     let mut events = Vec::new();
     for event in pairs.into_iter().flatten() {
         events.push(event);
+        while rng.random_ratio(1, 2) {
+            events.extend(SequenceEvent::DAILY.choose(&mut rng));
+        }
         events.extend(rng.random_ratio(2, 5).then_some(SequenceEvent::Night));
     }
     events

@@ -1,0 +1,219 @@
+//! Changes the vault's live files through a mount's volume, as the kernel would, and reads the vault back.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use potluck::session::{Environment, Home, Reader, Session, VaultFolder};
+use potluck::vault::entry::{Entry, Kind};
+use potluck_engine::os::simulated;
+use potluck_engine::session::is_loss;
+use potluck_engine::volume::view::{Access, Caller, New, SetStat};
+use potluck_engine::volume::{Event, Settings, Staging, Volume, VolumeError};
+use tokio::sync::mpsc;
+
+use super::contents::{FileChange, FileSet};
+use crate::life::desk::Desk;
+use crate::life::processes::Device;
+
+/// The inode of a volume's top folder.
+const TOP: u64 = 1;
+
+/// The size of the kernel's requests.
+const REQUEST_SIZE: usize = 128 << 10;
+
+/// A mount repeats an upload that has failed, for example because another one has come first.
+const UPLOAD_ATTEMPTS: usize = 3;
+
+/// More than a mount reports in one sitting.
+const EVENTS_LIMIT: usize = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Connectivity {
+    Online,
+    Offline,
+}
+
+/// The live files, or those of a snapshot.
+#[derive(Debug, Clone, Default)]
+pub(super) struct VaultFiles {
+    pub(super) readable: FileSet,
+    pub(super) lost: BTreeSet<String>,
+}
+
+/// Runs `work` as one process of a device.
+async fn as_process<T>(
+    desk: &Desk,
+    device: &Device,
+    work: impl AsyncFnOnce(Environment, VaultFolder) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let (environment, sockets) = desk.processes.environments(&desk.cluster, device.ip);
+    let folder = Home::at(device.home.clone()).vault("default")?;
+    let result = simulated::on(device.host.clone(), Box::pin(work(environment(), folder))).await;
+    sockets.close();
+    result
+}
+
+/// Mounts, makes the changes, and unmounts. Online, that uploads them with all that earlier mounts have left.
+/// Returns the paths of the conflicts that the mount has reported.
+pub(super) async fn mount(
+    desk: &Desk,
+    device: &Device,
+    connectivity: Connectivity,
+    changes: &[FileChange],
+) -> anyhow::Result<Vec<String>> {
+    let work = async |environment: Environment, folder| {
+        let settings = Settings { owner: (0, 0), ..Settings::default() };
+        let (session, _) = Session::open_anyway(&environment, folder, None).await?;
+        session.cache_on_disk(settings.staging_limit)?;
+        let state = match connectivity {
+            Connectivity::Online => session.state().await?,
+            Connectivity::Offline => session.last_state().await.context("no offline state")?,
+        };
+        let staging = Staging::open(&session.folder().path().join("staged"))?;
+        let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
+        let volume = Volume::open(&session, &state, settings, Some(staging), sender).await;
+        for change in changes {
+            tracing::info!(device.host, ?connectivity, "{change}");
+            apply(&volume, change).await.with_context(|| change.to_string())?;
+        }
+        volume.sync().await?;
+        if connectivity == Connectivity::Online {
+            upload(&volume).await?;
+            volume.fetch_names().await?;
+        }
+        drop(volume);
+        session.close().await;
+        let mut conflicts = Vec::new();
+        while let Ok(event) = events.try_recv() {
+            tracing::info!(device.host, ?event);
+            if let Event::Conflict(conflict) = event {
+                conflicts.push(String::from_utf8_lossy(&conflict.path).into_owned());
+            }
+        }
+        anyhow::Ok(conflicts)
+    };
+    as_process(desk, device, work).await.with_context(|| format!("the mount of {}", device.host))
+}
+
+async fn upload(volume: &Volume) -> anyhow::Result<()> {
+    let mut result = Ok(());
+    for _ in 0..UPLOAD_ATTEMPTS {
+        if volume.waiting().changes > 0 {
+            result = volume.flush().await;
+        }
+    }
+    result?;
+    ensure!(volume.waiting().changes == 0, "changes stay in the staging");
+    Ok(())
+}
+
+async fn apply(volume: &Volume, change: &FileChange) -> Result<(), VolumeError> {
+    let (parent, name) = locate(volume, change.path()).await?;
+    match change {
+        FileChange::Write { bytes, .. } => {
+            let ino = find_or_create(volume, parent, name, Kind::File).await?;
+            volume.with(|view| view.open(ino, Access::Writes)).await?;
+            let mut truncation = SetStat::default();
+            truncation.size = Some(0);
+            volume.with(|view| view.set_stat(ino, truncation, Caller::default())).await?;
+            for (offset, part) in (0..).step_by(REQUEST_SIZE).zip(bytes.chunks(REQUEST_SIZE)) {
+                volume.with(|view| view.write(ino, offset, part)).await?;
+            }
+            volume.close(ino, ino);
+            Ok(())
+        }
+        FileChange::Remove { path } => {
+            volume.with(|view| view.remove(parent, name, false)).await?;
+            for (end, _) in path.rmatch_indices('/') {
+                let (parent, name) = locate(volume, &path[..end]).await?;
+                match volume.with(|view| view.remove(parent, name, true)).await {
+                    Err(VolumeError::NotEmpty) => break,
+                    removed => removed?,
+                }
+            }
+            Ok(())
+        }
+        FileChange::Rename { to, .. } => {
+            let target = locate(volume, to).await?;
+            volume.with(|view| view.rename((parent, name), target, true)).await
+        }
+    }
+}
+
+/// The inode of a path's folder, which is created if it is missing, and the name in it.
+async fn locate<'p>(volume: &Volume, path: &'p str) -> Result<(u64, &'p [u8]), VolumeError> {
+    let mut names = path.split('/').map(str::as_bytes);
+    let name = names.next_back().unwrap_or_default();
+    let mut parent = TOP;
+    for folder in names {
+        parent = find_or_create(volume, parent, folder, Kind::Dir).await?;
+    }
+    Ok((parent, name))
+}
+
+async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: Kind) -> Result<u64, VolumeError> {
+    let new = New { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() };
+    let stat = match volume.with(|view| view.lookup(parent, name)).await {
+        Err(VolumeError::NotFound) => volume.with(|view| view.create(&new)).await,
+        found => found,
+    };
+    Ok(stat?.ino)
+}
+
+/// Reads every live file from the nodes, past any mount's cache.
+pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Result<VaultFiles> {
+    as_process(desk, device, async |environment, folder| {
+        let session = Session::open(&environment, folder, None).await?;
+        let files = read_files(&session.reader(&session.state().await?), |_| true).await;
+        session.close().await;
+        files
+    })
+    .await
+}
+
+/// Those of the `wanted` contents that cannot be read from any kept snapshot.
+pub(super) async fn missing_from_snapshots(
+    desk: &Desk,
+    device: &Device,
+    mut wanted: BTreeSet<Bytes>,
+) -> anyhow::Result<BTreeSet<Bytes>> {
+    as_process(desk, device, async |environment, folder| {
+        let session = Session::open(&environment, folder, None).await?;
+        let state = session.state().await?;
+        for listed in session.snapshots(&state).await?.iter().rev() {
+            let sizes = BTreeSet::from_iter(wanted.iter().map(|bytes| bytes.len() as u64));
+            if sizes.is_empty() {
+                break;
+            }
+            let reader = session.reader(&state.at(&listed.snapshot));
+            for bytes in read_files(&reader, |entry| sizes.contains(&entry.size)).await?.readable.values() {
+                wanted.remove(bytes);
+            }
+        }
+        session.close().await;
+        Ok(wanted)
+    })
+    .await
+}
+
+async fn read_files(reader: &Reader, is_wanted: impl Fn(&Entry) -> bool) -> anyhow::Result<VaultFiles> {
+    let mut scan = reader.scan(Bytes::new());
+    let mut reads = Vec::new();
+    while let Some((key, entry)) = scan.next().await? {
+        if entry.kind == Kind::File && is_wanted(&entry) {
+            let size = usize::try_from(entry.size)?;
+            reads.push(async move { (key, reader.open(entry).read_at(0, size).await) });
+        }
+    }
+    let mut files = VaultFiles::default();
+    for (key, read) in futures_util::future::join_all(reads).await {
+        let path = String::from_utf8_lossy(&key).into_owned();
+        match read {
+            Ok(bytes) => _ = files.readable.insert(path, bytes),
+            Err(error) if is_loss(&error) => _ = files.lost.insert(path),
+            Err(error) => return Err(error).context(path),
+        }
+    }
+    Ok(files)
+}
