@@ -20,7 +20,7 @@ use self::formats::{Archive, Out, Tar, Thing, Zip};
 use super::lookup::link_target;
 use super::{Notice, Observer, TaskError};
 use crate::archive::{Event, FileError, Unlisted};
-use crate::os::NameBytes;
+use crate::os::{NameBytes, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -72,7 +72,7 @@ pub async fn dump(
         (Kind::Dir, ArchiveFormat::Zip) => pack.archive(key, Zip::new(out)).await?,
         _ => pack.file(entry, out).await?,
     };
-    tokio::task::block_in_place(|| out.flush())?;
+    simulated::block_in_place(|| out.flush())?;
     Ok(pack.dumped)
 }
 
@@ -96,7 +96,7 @@ pub async fn zip(
         pack.add(key.clone(), above.len(), &mut archive).await?;
         dumped = pack.dumped;
     }
-    tokio::task::block_in_place(|| archive.finish()?.flush())?;
+    simulated::block_in_place(|| archive.finish()?.flush())?;
     Ok(dumped)
 }
 
@@ -114,7 +114,7 @@ impl Pack<'_> {
         let mut stream = self.reader.open(entry).stream(0..u64::MAX);
         while let Some(bytes) = stream.next().await {
             let bytes = bytes?;
-            tokio::task::block_in_place(|| out.write_all(&bytes))?;
+            simulated::block_in_place(|| out.write_all(&bytes))?;
             self.observer.report(Event::Advanced(bytes.len() as u64));
         }
         Ok(out)
@@ -122,7 +122,7 @@ impl Pack<'_> {
 
     async fn archive(&mut self, key: Bytes, mut archive: impl Archive) -> Result<Out, TaskError> {
         self.add(key, 0, &mut archive).await?;
-        Ok(tokio::task::block_in_place(|| archive.finish())?)
+        Ok(simulated::block_in_place(|| archive.finish())?)
     }
 
     /// Packs a file, or a folder's contents in order, without the first `cut` bytes of each path. It fetches
@@ -222,7 +222,7 @@ impl Pack<'_> {
     }
 
     fn pack(&mut self, archive: &mut impl Archive, thing: Thing, contents: &mut Contents) -> Result<(), TaskError> {
-        let added = tokio::task::block_in_place(|| archive.add(&thing, &mut contents.by_ref().take(thing.bytes())));
+        let added = simulated::block_in_place(|| archive.add(&thing, &mut contents.by_ref().take(thing.bytes())));
         match (added, contents.take_error()) {
             (Ok(true), _) => self.observer.report(Event::Advanced(thing.bytes())),
             (Ok(false), _) => {
@@ -239,7 +239,7 @@ impl Pack<'_> {
         let key = [&thing.key[..], DAMAGE_NOTE.as_bytes()].concat().into();
         let entry = Entry { size: note.len() as u64, ..thing.entry };
         let note_file = Thing { key, entry, attributes: Attributes::default(), link: None };
-        let added = tokio::task::block_in_place(|| archive.add(&note_file, &mut note.as_bytes()));
+        let added = simulated::block_in_place(|| archive.add(&note_file, &mut note.as_bytes()));
         added.map(drop).map_err(TaskError::ArchiveUnwritten)
     }
 }
