@@ -14,7 +14,8 @@
 //!
 //! 6. Contents that were on a disk or readable in the vault still are, unless the member has meant to delete them.
 //! 7. Every file group is in a state that one computer really had. Reading a group does not change it.
-//! 8. An undelete brings deleted files back, and changes no others. A recovery from theft undoes the thief's changes.
+//! 8. An undelete brings deleted files back. It reverts others only after a mass rewrite, or with `--revert`. A
+//!    recovery from theft undoes the thief's changes.
 //! 9. An edit follows another computer's rename, or is a conflict.
 
 mod checks;

@@ -94,7 +94,7 @@ impl SequenceLife {
         }
         let kept = self.kept_files()?;
         let mut stored = self.model.last(self.here.host()).into_iter().flat_map(|backup| &backup.files);
-        if let Some(file) = stored.find(|file| file.erased_ms.is_some() && kept.contains_key(&file.path)) {
+        if let Some(file) = stored.find(|file| file.is_erased() && kept.contains_key(&file.path)) {
             self.fault("a Yes although another computer has erased a file", text(&file.path));
         }
         if !self.here.had_disk {

@@ -14,6 +14,7 @@ use rand::RngExt;
 
 use super::SequenceLife;
 use super::files::{DISK, FOLDERS, FileTree, MUSIC, read_tree};
+use super::work::Attack;
 use crate::life::desk::Computer;
 use crate::life::members::text;
 use crate::life::processes::Device;
@@ -247,7 +248,10 @@ impl SequenceLife {
         let since = jiff::Timestamp::from_millisecond(self.mark_time().await.cast_signed())?.to_string();
         let before = self.live_files().readable;
         if !is_harmless {
-            self.ravage_live_files().await?;
+            if self.rng.random_ratio(2, 3) {
+                let attack = if self.rng.random() { Attack::Remove } else { Attack::Scramble };
+                self.ravage_live_files(attack).await?;
+            }
             self.ravage_backups().await?;
         }
         self.recover_from_loss(&["--stolen", "--since", &since]).await?;
@@ -270,7 +274,7 @@ impl SequenceLife {
 
     async fn ravage_backups(&mut self) -> anyhow::Result<()> {
         match self.rng.random_range(0..3) {
-            0 => self.run_erasure("Papers").await?,
+            0 => self.run_erasure("Papers", &[]).await?,
             1 => self.run_if_whole(&["forget", "--keep-last", "1", "--group-by", "nothing", "--prune"]).await?,
             _ => {
                 for path in read_tree(&self.home())?.keys() {

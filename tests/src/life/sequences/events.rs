@@ -72,6 +72,7 @@ impl SequenceLife {
             SequenceEvent::MountWork => return self.work_in_mount().await.map(|()| true),
             SequenceEvent::Offline => return self.go_offline().await.map(|()| true),
             SequenceEvent::Deletion => return self.delete_and_undelete().await.map(|()| true),
+            SequenceEvent::Revert => return self.change_and_revert().await.map(|()| true),
             SequenceEvent::MoveIn => return self.move_film_in().await.map(|()| true),
         }
         if event.works_offline() {
@@ -148,15 +149,22 @@ impl SequenceLife {
 
     async fn erase(&mut self) -> anyhow::Result<bool> {
         let now_ms = self.now_ms();
-        let stored = self.model.latest_tree(self.here.host());
+        let names_other = self.rng.random_ratio(1, 3);
+        let host = if names_other { self.other.host() } else { self.here.host() }.to_owned();
+        let flags: &[&str] = if names_other { &["--host", &host] } else { &[] };
+        let stored = self.model.latest_tree(&host);
         let folders = ERASABLE.into_iter().filter(|folder| stored.keys().any(|path| path.starts_with(folder)));
         let Some(folder) = folders.choose(&mut self.rng) else { return Ok(false) };
-        if self.run_erasure(folder).await?.err.contains("accept those gaps") {
+        if self.run_erasure(folder, flags).await?.err.contains("accept those gaps") {
             self.accept_unrecovered().await?;
-            self.run_erasure(folder).await?;
+            self.run_erasure(folder, flags).await?;
         }
-        self.model.erase(folder.as_ref(), now_ms);
-        self.here.choice.erased.push((folder, now_ms));
+        if names_other {
+            self.model.erase_from(&host, folder.as_ref(), now_ms);
+        } else {
+            self.model.erase(&host, folder.as_ref(), now_ms);
+            self.here.choice.erased.push((folder, now_ms));
+        }
         self.change_seats()?;
         self.check_answer().await?;
         Ok(true)
@@ -170,17 +178,25 @@ impl SequenceLife {
         Ok(())
     }
 
-    pub(super) async fn run_erasure(&mut self, folder: &str) -> anyhow::Result<Exit> {
-        let exit = self.run_if_whole(&["forget", "--erase", &text(&self.home().join(folder))]).await?;
+    pub(super) async fn run_erasure(&mut self, folder: &str, flags: &[&str]) -> anyhow::Result<Exit> {
+        let path = text(&self.home().join(folder));
+        let exit = self.run_if_whole(&[&["forget", "--erase", &path], flags].concat()).await?;
         // An erasure may end a gift, if it says so.
         self.gift.take_if(|_| exit.err.contains("gift"));
         Ok(exit)
     }
 
+    /// Undoes deletions, after which all other live files must be as they were.
     pub(super) async fn undelete(&mut self, since_ms: u64) -> anyhow::Result<()> {
         let before = self.live_files().readable;
+        self.run_undelete(since_ms, &[]).await?;
+        self.check_live_files("an undelete changes a file that was not deleted", &before);
+        Ok(())
+    }
+
+    pub(super) async fn run_undelete(&mut self, since_ms: u64, flags: &[&str]) -> anyhow::Result<()> {
         let since = jiff::Timestamp::from_millisecond(since_ms.cast_signed())?.to_string();
-        let is_partial = self.run_if_whole(&["undelete", "--since", &since]).await?.code != 0;
+        let is_partial = self.run_if_whole(&[&["undelete", "--since", &since], flags].concat()).await?.code != 0;
         self.model.undo(since_ms, is_partial);
         if !is_partial {
             for computer in [&mut self.here, &mut self.other] {
@@ -189,9 +205,7 @@ impl SequenceLife {
                 }
             }
         }
-        self.audit().await?;
-        self.check_live_files("an undelete changes a file that was not deleted", &before);
-        Ok(())
+        self.audit().await
     }
 
     async fn give(&mut self) -> anyhow::Result<()> {

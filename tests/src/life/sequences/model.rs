@@ -19,15 +19,25 @@ pub(super) struct StoredFile {
     pub(super) path: PathBuf,
     /// It is rotten only if the backup had no sound version to compare it with.
     pub(super) version: FileVersion,
-    pub(super) erased_ms: Option<u64>,
+    erased_ms: Option<u64>,
     is_tagged: bool,
     /// An undo has said that it left some damaged backups out. So this file may be back or not.
     is_in_doubt: bool,
+    /// The erasure may have spared it, as the model cannot tell whether the erasing computer still had its contents.
+    may_be_spared: bool,
 }
 
 impl StoredFile {
     fn is_there(&self) -> bool {
         self.erased_ms.is_none() && !self.is_in_doubt
+    }
+
+    pub(super) fn is_erased(&self) -> bool {
+        self.erased_ms.is_some() && !self.may_be_spared
+    }
+
+    fn is_gone(&self) -> bool {
+        self.is_erased() && !self.is_in_doubt
     }
 }
 
@@ -77,8 +87,14 @@ impl VaultModel {
                 files.insert(path, version);
             }
         }
-        let stored =
-            |(path, version)| StoredFile { path, version, erased_ms: None, is_tagged: false, is_in_doubt: false };
+        let stored = |(path, version)| StoredFile {
+            path,
+            version,
+            erased_ms: None,
+            is_tagged: false,
+            is_in_doubt: false,
+            may_be_spared: false,
+        };
         self.backups.push(ModelBackup { host: host.into(), time_ms, files: files.into_iter().map(stored).collect() });
     }
 
@@ -91,8 +107,35 @@ impl VaultModel {
         last.into_iter().flat_map(|it| &mut it.files).for_each(|file| file.is_tagged |= file.is_there());
     }
 
-    pub(super) fn erase(&mut self, folder: &Path, now_ms: u64) {
-        self.files_mut().filter(|it| it.path.starts_with(folder)).for_each(|it| _ = it.erased_ms.get_or_insert(now_ms));
+    /// Erases a folder from one computer's backups.
+    pub(super) fn erase_from(&mut self, host: &str, folder: &Path, now_ms: u64) {
+        let backups = self.backups.iter_mut().filter(|backup| backup.host == host);
+        for file in backups.flat_map(|backup| &mut backup.files).filter(|file| file.path.starts_with(folder)) {
+            file.erased_ms.get_or_insert(now_ms);
+            file.may_be_spared = false;
+        }
+    }
+
+    /// The same without naming a computer. The others lose the contents that `host` has in that folder too.
+    pub(super) fn erase(&mut self, host: &str, folder: &Path, now_ms: u64) {
+        let mut surely_had = BTreeSet::new();
+        let mut maybe_had = BTreeSet::new();
+        for (at, backup) in self.backups.iter().enumerate().filter(|(_, backup)| backup.host == host) {
+            for file in backup.files.iter().filter(|file| file.path.starts_with(folder) && !file.is_gone()) {
+                maybe_had.insert(file.version.number);
+                // After a loss, a backup may hold rot in place of the sound version.
+                if self.is_owed(at, file, now_ms) && !self.has_had_loss {
+                    surely_had.insert(file.version.number);
+                }
+            }
+        }
+        for file in self.files_mut().filter(|file| file.path.starts_with(folder) && !file.is_gone()) {
+            if maybe_had.contains(&file.version.number) {
+                file.erased_ms.get_or_insert(now_ms);
+                file.may_be_spared = file.version.is_rotten || !surely_had.contains(&file.version.number);
+            }
+        }
+        self.erase_from(host, folder, now_ms);
     }
 
     pub(super) fn has_erased_files(&self) -> bool {
@@ -128,21 +171,26 @@ impl VaultModel {
     pub(super) fn owed(&self, now_ms: u64) -> Vec<StoredFile> {
         let mut owed = Vec::new();
         for (at, backup) in self.backups.iter().enumerate() {
-            let next = self.backups[at + 1..].iter().find(|next| next.host == backup.host);
-            let stays = next.is_none_or(|next| {
-                let ends_month = month(next.time_ms) != month(backup.time_ms);
-                now_ms < next.time_ms + DELETED_MS || (ends_month && now_ms < backup.time_ms + MONTHLY_MS)
-            });
-            let sound = backup.files.iter().filter(|file| file.is_there() && !file.version.is_rotten);
-            owed.extend(sound.filter(|file| stays || file.is_tagged).cloned());
+            owed.extend(backup.files.iter().filter(|file| self.is_owed(at, file, now_ms)).cloned());
         }
         owed
+    }
+
+    /// The same for one file of the backup with the index `at`.
+    fn is_owed(&self, at: usize, file: &StoredFile, now_ms: u64) -> bool {
+        let backup = &self.backups[at];
+        let next = self.backups[at + 1..].iter().find(|next| next.host == backup.host);
+        let stays = |next: &ModelBackup| {
+            now_ms < next.time_ms + DELETED_MS
+                || (now_ms < backup.time_ms + MONTHLY_MS && month(next.time_ms) != month(backup.time_ms))
+        };
+        file.is_there() && !file.version.is_rotten && (file.is_tagged || next.is_none_or(stays))
     }
 
     /// Whether no backup may have this version at this path.
     pub(super) fn is_erased(&self, path: &Path, number: u64) -> bool {
         let all = self.backups.iter().flat_map(|backup| &backup.files);
         let mut stored = all.filter(|file| file.version.number == number && file.path == path).peekable();
-        stored.peek().is_some() && stored.all(|file| file.erased_ms.is_some() && !file.is_in_doubt)
+        stored.peek().is_some() && stored.all(StoredFile::is_gone)
     }
 }

@@ -27,7 +27,7 @@ pub enum SequenceEvent {
     Folders,
     /// `potluck tag` on the newest backup.
     Tag,
-    /// `potluck forget --erase`.
+    /// `potluck forget --erase`, at times with the other computer's name.
     Erase,
     /// `potluck undelete --since`.
     Undelete,
@@ -59,6 +59,8 @@ pub enum SequenceEvent {
     Offline,
     /// A folder is deleted in the mount, work goes on, and `potluck undelete --since` follows.
     Deletion,
+    /// Ransomware rewrites the live files, or the member regrets some work. `potluck undelete --since` reverts that.
+    Revert,
     /// `potluck restore`, `get` or `dump --target` write over the computer's own files.
     RestoreInPlace,
     /// A film that the vault has had before is moved into the mount, or is `put` and then removed.
@@ -88,7 +90,7 @@ impl SequenceEvent {
     ];
 
     /// The daily work. What has more cases is listed more often.
-    const DAILY: [Self; 11] = [
+    const DAILY: [Self; 13] = [
         Self::LocalWork,
         Self::LocalWork,
         Self::MountWork,
@@ -96,6 +98,8 @@ impl SequenceEvent {
         Self::Offline,
         Self::Offline,
         Self::Deletion,
+        Self::Deletion,
+        Self::Revert,
         Self::RestoreInPlace,
         Self::RestoreInPlace,
         Self::MoveIn,

@@ -35,6 +35,13 @@ pub(super) struct OfflinePeriod {
     pub(super) view: VaultFiles,
 }
 
+/// What a thief or ransomware does to all live files.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Attack {
+    Remove,
+    Scramble,
+}
+
 /// A version of a file in one snapshot.
 struct FoundFile {
     snapshot: String,
@@ -210,17 +217,35 @@ impl SequenceLife {
         Ok(())
     }
 
-    /// The thief removes or scrambles all live files, or leaves them alone.
-    pub(super) async fn ravage_live_files(&mut self) -> anyhow::Result<()> {
+    /// A mass rewrite is reverted without a flag, and the member's own work only with one.
+    pub(super) async fn change_and_revert(&mut self) -> anyhow::Result<()> {
+        self.ensure_live_files().await?;
+        let before = self.live_files();
+        let since_ms = self.mark_time().await;
+        // Lost files stay as they are, so the others may be too few for a mass rewrite.
+        if before.lost.is_empty() && self.rng.random() {
+            self.ravage_live_files(Attack::Scramble).await?;
+            self.run_undelete(since_ms, &[]).await?;
+        } else {
+            let programs = Program::draw(&mut self.rng);
+            self.run_online(&self.online_device(), &programs).await?;
+            self.run_undelete(since_ms, &["--revert"]).await?;
+        }
+        self.check_live_files("an undelete does not revert a file", &before.readable);
+        Ok(())
+    }
+
+    pub(super) async fn ravage_live_files(&mut self, attack: Attack) -> anyhow::Result<()> {
         let mut view = self.live_files().readable;
-        if view.is_empty() || self.rng.random_ratio(1, 3) {
+        if view.is_empty() {
             return Ok(());
         }
-        let removes = self.rng.random();
         let mut changes = Vec::new();
         for path in view.keys().cloned() {
-            let scrambled = noise(self.rng.random(), 512);
-            changes.push(if removes { FileChange::Remove { path } } else { FileChange::write(path, scrambled) });
+            changes.push(match attack {
+                Attack::Remove => FileChange::Remove { path },
+                Attack::Scramble => FileChange::write(path, noise(self.rng.random(), 512)),
+            });
         }
         self.note_changes(&mut view, &changes);
         self.upload(&self.online_device(), &changes).await
