@@ -22,6 +22,12 @@ pub(crate) const SMALLEST_PAGE: u64 = 512;
 /// The name of a Git repository's folder.
 pub(crate) const REPOSITORY: &str = ".git";
 
+/// Whether a folder is a repository, or a copy such as `.git (newer)`, which may be the only one with some commits.
+pub(crate) fn is_repository_name(name: &[u8]) -> bool {
+    let Some(mark) = name.strip_prefix(REPOSITORY.as_bytes()) else { return false };
+    mark.is_empty() || (mark.starts_with(b" (") && mark.ends_with(b")"))
+}
+
 /// The group that a key belongs to, judging by its name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum FileGroup {
@@ -37,7 +43,7 @@ impl FileGroup {
         let mut end = 0;
         for component in key.split_inclusive(|byte| *byte == b'/') {
             end += component.len();
-            if component.strip_suffix(b"/") == Some(REPOSITORY.as_bytes()) {
+            if component.strip_suffix(b"/").is_some_and(is_repository_name) {
                 return Some(Self::Repository(key.slice(..end)));
             }
         }

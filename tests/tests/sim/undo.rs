@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{seconds, seed};
 
-const NODES: usize = 4;
+const NODES: usize = 8;
 
 fn with_vault(story: impl AsyncFnOnce(&Session)) {
     sim::run(seed(), NetConfig::homes(), seconds(3600), async |network| {
@@ -86,6 +86,20 @@ fn a_group_that_has_lost_members_comes_back_from_one_moment() {
             undelete_since(session, since, Revert::AfterMassRewrite).await.unwrap();
             assert_eq!(listing(session).await, files);
         }
+    });
+}
+
+#[test]
+fn a_copy_of_a_repository_is_a_group_too() {
+    with_vault(async |session| {
+        change(session, ".git/main=1").await;
+        let since = moment(session).await;
+        change(session, ".git/main=2").await;
+        undelete_since(session, since, Revert::Always).await.unwrap();
+        let since = moment(session).await;
+        store(session, &BTreeMap::from([(".git (newer)/main", b"3".to_vec())])).await;
+        undelete_since(session, since, Revert::Always).await.unwrap();
+        assert_eq!(listing(session).await, ".git(newer)(newer)/main=3 .git(newer)/main=2 .git/main=1");
     });
 }
 
