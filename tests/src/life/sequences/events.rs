@@ -10,6 +10,7 @@ use potluck_node::store::ShardKey;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
+use super::contents::FileSet;
 use super::files::{FOLDERS, FileTree, FileVersion, read_tree};
 use super::model::DAY_MS;
 use super::{MACHINES, STRONG_SCHEME, SequenceEvent, SequenceLife, WEAK_SCHEME};
@@ -64,7 +65,9 @@ impl SequenceLife {
             SequenceEvent::Recovery => self.recover_from_loss(&[]).await?,
             SequenceEvent::RestoreInPlace => self.restore_in_place().await?,
             // These end with an audit of their own.
-            SequenceEvent::Undelete => return self.undelete(self.now_ms() - UNDONE_MS).await.map(|()| true),
+            SequenceEvent::Undelete => {
+                return self.undelete(self.now_ms() - UNDONE_MS, FileSet::new()).await.map(|()| true);
+            }
             SequenceEvent::Theft => return self.suffer_theft().await.map(|()| true),
             SequenceEvent::Handover => return self.hand_over().await.map(|()| true),
             SequenceEvent::Month => return self.night(31).await.map(|()| true),
@@ -186,26 +189,36 @@ impl SequenceLife {
         Ok(exit)
     }
 
-    /// Undoes deletions, after which all other live files must be as they were.
-    pub(super) async fn undelete(&mut self, since_ms: u64) -> anyhow::Result<()> {
+    /// Undoes deletions. The `deleted` files must come back, and all other live files must stay as they are.
+    pub(super) async fn undelete(&mut self, since_ms: u64, deleted: FileSet) -> anyhow::Result<()> {
         let before = self.live_files().readable;
-        self.run_undelete(since_ms, &[]).await?;
+        self.run_undelete(since_ms, &[], deleted).await?;
         self.check_live_files("an undelete changes a file that was not deleted", &before);
         Ok(())
     }
 
-    pub(super) async fn run_undelete(&mut self, since_ms: u64, flags: &[&str]) -> anyhow::Result<()> {
+    /// The `wanted` files must come back. Only those in damaged stripes may be left out, if the exit code says so.
+    pub(super) async fn run_undelete(
+        &mut self,
+        since_ms: u64,
+        flags: &[&str],
+        mut wanted: FileSet,
+    ) -> anyhow::Result<()> {
         let since = jiff::Timestamp::from_millisecond(since_ms.cast_signed())?.to_string();
         let is_partial = self.run_if_whole(&[&["undelete", "--since", &since], flags].concat()).await?.code != 0;
         self.model.undo(since_ms, is_partial);
-        if !is_partial {
+        if is_partial {
+            self.ledger.remove_damaged(&mut wanted);
+        } else {
             for computer in [&mut self.here, &mut self.other] {
                 for choice in [&mut computer.choice, &mut computer.stored_choice] {
                     choice.erased.retain(|(_, erased_ms)| *erased_ms < since_ms);
                 }
             }
         }
-        self.audit().await
+        self.audit().await?;
+        self.check_live_files("an undelete does not bring a file back", &wanted);
+        Ok(())
     }
 
     async fn give(&mut self) -> anyhow::Result<()> {

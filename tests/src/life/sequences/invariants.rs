@@ -32,6 +32,8 @@ pub(super) struct ContentLedger {
     in_vault: Contents,
     /// What the member has deleted or overwritten in a mount. An offline mount's deletions take effect later.
     deleted: BTreeSet<Bytes>,
+    /// What the vault had when the cluster lost data. Some of it may still be readable.
+    in_damaged_stripes: BTreeSet<Bytes>,
     /// Every state in which a program has left a group.
     group_states: BTreeSet<GroupState>,
     /// `None` until the first mount.
@@ -52,7 +54,15 @@ impl ContentLedger {
     }
 
     pub(super) fn note_loss(&mut self) {
-        self.in_vault.clear();
+        self.in_damaged_stripes.extend(std::mem::take(&mut self.in_vault).into_keys());
+    }
+
+    /// Removes the files that lie in damaged stripes, each with its whole group.
+    pub(super) fn remove_damaged(&self, files: &mut FileSet) {
+        let unit = |path: &str| group_root(path).unwrap_or(path).to_owned();
+        let damaged = files.iter().filter(|(_, bytes)| self.in_damaged_stripes.contains(*bytes));
+        let units = BTreeSet::from_iter(damaged.map(|(path, _)| unit(path)));
+        files.retain(|path, _| !units.contains(&unit(path)));
     }
 }
 

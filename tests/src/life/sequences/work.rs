@@ -212,9 +212,7 @@ impl SequenceLife {
         deleted.retain(|path, _| group_root(path).is_none_or(|root| !existing.contains_key(root)));
         // A file that has only moved may stay where it is.
         deleted.retain(|_, bytes| live.values().all(|other| other != bytes));
-        self.undelete(since_ms).await?;
-        self.check_live_files("an undelete leaves a deleted file out", &deleted);
-        Ok(())
+        self.undelete(since_ms, deleted).await
     }
 
     /// A mass rewrite is reverted without a flag, and the member's own work only with one.
@@ -225,14 +223,12 @@ impl SequenceLife {
         // Lost files stay as they are, so the others may be too few for a mass rewrite.
         if before.lost.is_empty() && self.rng.random() {
             self.ravage_live_files(Attack::Scramble).await?;
-            self.run_undelete(since_ms, &[]).await?;
+            self.run_undelete(since_ms, &[], before.readable).await
         } else {
             let programs = Program::draw(&mut self.rng);
             self.run_online(&self.online_device(), &programs).await?;
-            self.run_undelete(since_ms, &["--revert"]).await?;
+            self.run_undelete(since_ms, &["--revert"], before.readable).await
         }
-        self.check_live_files("an undelete does not revert a file", &before.readable);
-        Ok(())
     }
 
     pub(super) async fn ravage_live_files(&mut self, attack: Attack) -> anyhow::Result<()> {
