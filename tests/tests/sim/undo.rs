@@ -79,7 +79,8 @@ fn a_group_that_has_lost_members_comes_back_from_one_moment() {
     with_vault(async |session| {
         change(session, "a.db=1 a.db-wal=1 cut/.git/a=1 cut/.git/b=1 used/.git/a=1 used/.git/b=1").await;
         let since = moment(session).await;
-        change(session, "used/.git/a=2 a.db-wal cut/.git/b used/.git/b").await;
+        change(session, "a.db-wal cut/.git/b used/.git/b").await;
+        change(session, "used/.git/a=2").await;
         let files = "a(older).db=1 a(older).db-wal=1 a.db=1 cut/.git/a=1 cut/.git/b=1 used/.git(older)/a=1 \
                      used/.git(older)/b=1 used/.git/a=2";
         for _ in 0..2 {

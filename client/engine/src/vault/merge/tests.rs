@@ -286,11 +286,13 @@ proptest! {
                 members[4..].fill(0);
             }
             let present = MEMBERS.iter().zip(members).filter(|(_, content)| *content > 0);
-            let file = |content| {
-                let chunk = ChunkRef { id: ChunkId([content; 32]), size: 512, pointer: NOWHERE };
+            // Equal contents under two names would be a rename.
+            let file = |key: &str, content| {
+                let id = ChunkId(*blake3::keyed_hash(&[content; 32], key.as_bytes()).as_bytes());
+                let chunk = ChunkRef { id, size: 512, pointer: NOWHERE };
                 Some(Entry { size: 512, content: Content::Chunks(vec![chunk]), ..Entry::inline(Kind::File, "") })
             };
-            let changes: Vec<Change> = present.map(|(key, content)| (Bytes::from(*key), file(content))).collect();
+            let changes: Vec<Change> = present.map(|(key, content)| (Bytes::from(*key), file(key, content))).collect();
             now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
         };
         let base = state(start);
