@@ -232,15 +232,20 @@ test("an older version goes beside the file, into a folder, or in its place", as
     await inspect(page, "my-versions", "light");
     for (const name of [how, ...then]) await press(page.locator("dialog").getByRole("button", { name }));
     await says(page, "put-text", "1 file put back");
+    const summary = await page.locator("#put-text").innerText();
     await press(button("Done"));
+    return summary;
   };
   await older("Put back", "Keep both");
   const copy = fs.readdirSync(at("Papers")).find((name) => /^notes \([\d-]+\)\.txt$/.test(name));
   assert.equal(`${read("Papers/notes.txt")}, ${read(`Papers/${copy}`)}`, "the second, first");
   await older("Into a folder", "Put it here");
   assert.equal(`${read("notes.txt")}`, "first");
-  await older("Put back", /^Replace$/);
-  assert.equal(`${read("Papers/notes.txt")}`, "first");
+  write("Papers/notes.txt", "in no backup");
+  assert.match(await older("Put back", /^Replace$/), /now in .*Papers.replaced-by-restore-/);
+  const aside = join("Papers", fs.readdirSync(at("Papers")).find((name) => name.startsWith("replaced-by-restore-")));
+  assert.equal(`${read("Papers/notes.txt")}, ${read(join(aside, "notes.txt"))}`, "first, in no backup");
+  fs.rmSync(at(aside), { recursive: true });
 });
 
 test("one file or several are downloaded, and what is left out is named", async () => {

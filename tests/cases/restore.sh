@@ -181,6 +181,18 @@ case_a_full_disk_says_what_to_do() {
     echo newer >out/f/a
     potluck restore latest f --flat --target out
     same "$(cat out/f/replaced-by-restore-*/a)" newer
+    # A repository needs its space twice, even if a snapshot has the local one.
+    mount -o remount,size=4m out/f
+    mkdir out/f/.git
+    mv out/f/b out/f/.git/pack
+    id=$(potluck backup out/f/.git | cut -c 10-17)
+    echo newer >out/f/.git/HEAD
+    potluck backup out/f/.git
+    ends 1 potluck restore "$id" --target /
+    says 'add --overwrite'
+    same "$(ls -A out/f/.git | xargs)" 'HEAD pack'
+    potluck restore "$id" --target / --overwrite
+    same "$(ls -A out/f/.git)" pack
 }
 
 case_a_file_that_no_backup_has_is_moved_aside() {
@@ -239,6 +251,13 @@ case_a_repository_is_replaced_or_kept_as_a_whole() {
     ends 0 potluck restore --target /
     never_says 'replaced|moved'
     diff -r -x FETCH_HEAD first f/.git
+    # Git's index is rewritten by readers, and does not take the repository with it.
+    touch -d yesterday f/b
+    git -C f status
+    potluck restore --target /
+    same "$(find f/replaced-by-restore-* -type f -printf %P)" .git/index
+    diff -r -x FETCH_HEAD first f/.git
+    rm -r f/replaced-by-restore-*
 
     git -C f checkout -qb today
     commits a
@@ -247,6 +266,10 @@ case_a_repository_is_replaced_or_kept_as_a_whole() {
     potluck restore --target / --keep
     ends 1 potluck restore latest f/.git/HEAD --target /
     says 'only replaced as a whole'
+    # Under another name, a member is a plain file.
+    potluck dump latest f/.git/config --target f/.git/config.old
+    cmp first/config f/.git/config.old
+    rm f/.git/config.old
     diff -r second f/.git
     potluck restore --target / --exclude logs
     diff -r first f/.git

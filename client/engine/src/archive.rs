@@ -12,6 +12,7 @@ pub(crate) mod databases;
 mod error;
 mod filter;
 pub(crate) mod local;
+mod local_repository;
 #[doc(hidden)]
 pub mod paths;
 mod patterns;
@@ -32,6 +33,7 @@ pub(crate) use self::backup::hosts;
 pub use self::backup::{BackedUp, Backup, BackupOptions, BackupStats, Source, Started, readable_snapshots};
 pub use self::error::{FileError, RestoreError, StoreError};
 pub use self::filter::Excludes;
+pub(crate) use self::local_repository::LocalRepository;
 pub use self::patterns::{Pattern, PatternError, PatternWarnings, Patterns};
 pub use self::put::{Input, Put, PutStats};
 pub use self::report::{Event, Phase, Reporter};

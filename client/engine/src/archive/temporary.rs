@@ -164,12 +164,17 @@ pub(super) fn clear(folder: &Path) {
     }
 }
 
-/// Whether this is a temporary name whose process has ended.
-pub(super) fn is_stale(folder: &Path, file: &OsStr) -> bool {
+/// The id of the process that has made a temporary name. `None` for any other name.
+pub(super) fn owner_of(file: &OsStr) -> Option<i32> {
     let name = file.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
     let is_ours = |number: &&str| name.starts_with(b".") && name.ends_with(format!("{MARKER}{number}").as_bytes());
-    let Some(id) = number.filter(is_ours).and_then(|number| number.parse::<i32>().ok()) else { return false };
+    number.filter(is_ours)?.parse().ok()
+}
+
+/// Whether this is a temporary name whose process has ended.
+fn is_stale(folder: &Path, file: &OsStr) -> bool {
+    let Some(id) = owner_of(file) else { return false };
     // After a power cut, any other program may have got that id.
     process::has_ended(id) || (id.cast_unsigned() != std::process::id() && precedes_boot(&folder.join(file)))
 }

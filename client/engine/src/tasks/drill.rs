@@ -105,7 +105,9 @@ impl Drill {
         let (place, mut fetching) = (&folder.path().join("file"), Duration::ZERO);
         let mut tally = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
         for (key, entry) in &self.sample {
-            let (options, begun) = (RestoreOptions::default(), Instant::now());
+            // The journal of an earlier sample may still be in the folder.
+            let options = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+            let begun = Instant::now();
             let restore = Restore { session, reader: &self.reader, home, options, reporter: observer };
             // The copy must be readable, whatever the original's mode is.
             match restore.get(key.clone(), Entry { mode: 0o600, ..entry.clone() }, place).await {

@@ -165,12 +165,14 @@ impl Places {
         self.removable = Some(place);
     }
 
-    /// The local folder that corresponds to a folder above the top key. `None` for any other key.
+    /// The local folder that corresponds to a folder above the top key. `None` for any other key. The path is empty if
+    /// the target has other names than the top key, so that no folder corresponds.
     pub(super) fn above_target(&self, key: &[u8]) -> Option<PathBuf> {
         let rest = self.root.key.strip_prefix(key).filter(|rest| !rest.is_empty())?;
-        let levels = rest.split_inclusive(|byte| *byte == b'/').count();
+        let rest = PathBuf::from(&names::holdable(rest));
         let target = std::path::absolute(&self.root.place).unwrap_or_default();
-        Some(target.ancestors().nth(levels).map(PathBuf::from).unwrap_or_default())
+        let folder = if target.ends_with(&rest) { target.ancestors().nth(rest.components().count()) } else { None };
+        Some(folder.map(PathBuf::from).unwrap_or_default())
     }
 
     /// Assigns a unique place in the current folder.

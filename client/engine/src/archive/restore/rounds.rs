@@ -15,7 +15,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-use self::repositories::{LocalMembers, Repository};
+use self::repositories::Repository;
 use super::displaced::{Displaced, Displacer};
 use super::files::{Files, Prepared};
 use super::finished::Finished;
@@ -24,8 +24,8 @@ use super::queue::{FetchQueue, Job, OrderedFiles};
 use super::replacing::Replacing;
 use super::versions::StoredVersions;
 use super::{OutdatedFiles, Restore, RestoreOptions, RestoreStats, size_of};
-use crate::archive::databases::{has_log, may_be_one};
 use crate::archive::error::{FileError, RestoreError, at, is_full, wants_nodes};
+use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
 use crate::archive::unlisted::Unlisted;
@@ -99,7 +99,7 @@ pub(super) struct Rounds<'a> {
     companions: HashSet<Bytes>,
     repository: Option<Repository>,
     /// Set while a repository is staged: the members of the one that it will replace.
-    seeds: Option<&'a LocalMembers>,
+    seeds: Option<&'a LocalRepository>,
     is_recovery: bool,
     /// Gets the keys whose places something else has. They are then no failure.
     taken: Option<&'a Mutex<HashSet<Bytes>>>,
@@ -335,7 +335,7 @@ impl<'a> Rounds<'a> {
             self.files.stats.incomplete += 1;
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
-        if job.entry.kind == Kind::File && self.is_verified(&job.key) && self.files.link_group(&job.entry).is_none() {
+        if job.entry.kind == Kind::File && self.is_verified(&job) && self.files.link_group(&job.entry).is_none() {
             let accepted = self.files.accept(&job).await;
             self.settle(job, accepted)?;
             return self.collect(false).await;
@@ -394,8 +394,6 @@ impl<'a> Rounds<'a> {
         while let Some(job) = ordered.next_file().await {
             tokio::task::consume_budget().await;
             match self.places.check(&job.place) {
-                // A program has opened the database while its file was queued.
-                Ok(()) if may_be_one(job.entry.size) && has_log(&job.place) => self.make(job).await?,
                 Ok(()) => self.write(job, Some(&mut ordered)).await?,
                 Err(error) => self.leave_out(&job.key, error)?,
             }

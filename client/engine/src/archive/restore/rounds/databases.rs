@@ -154,8 +154,7 @@ impl Rounds<'_> {
         for job in members.iter().filter_map(Member::job) {
             let is_trace = group.is_reader_trace(&job.key, job.entry.size);
             let is_present = job.place.symlink_metadata().is_ok();
-            // A recovery expects to find every file that it has asked for.
-            if is_trace && (is_present || !(is_any_missing || self.is_recovery)) {
+            if is_trace && (is_present || !is_any_missing) {
                 self.files.count_same(&job.entry);
             } else if is_present {
                 self.files.accept(&job).await?;

@@ -1,9 +1,8 @@
 //! Restores a `.git` folder as one file group.
 //!
-//! If every local member is the snapshot's, the missing ones are added like any other files. Otherwise the snapshot's
-//! repository is restored under a temporary name, and takes the local one's place only once it is complete.
+//! If every significant local member is the snapshot's, the others are restored like any other files. Otherwise the
+//! snapshot's repository is restored under a temporary name, and takes the local one's place only once it is complete.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,13 +11,14 @@ use bytes::Bytes;
 
 use super::{Rounds, Wanted};
 use crate::archive::error::{FileError, at};
+use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::Event;
 use crate::archive::restore::queue::Job;
 use crate::archive::restore::replacing::Replacing;
 use crate::archive::restore::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::{self, TempFolder};
-use crate::file_group::{FileGroup, REPOSITORY};
+use crate::file_group::FileGroup;
 use crate::os::names;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Content, Entry, Kind};
@@ -30,14 +30,14 @@ pub(super) struct Repository {
     is_selected: bool,
     /// It is made at the first selected member.
     plan: Option<Plan>,
-    local: LocalMembers,
+    local: LocalRepository,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Plan {
     /// There is no local repository.
     Create,
-    /// All local members are the snapshot's.
+    /// All significant local members are the snapshot's.
     Complete,
     /// The local repository differs, and existing files are to be kept.
     Keep,
@@ -47,57 +47,9 @@ enum Plan {
     Refuse,
 }
 
-/// The files and links in a local `.git` folder, without reader traces.
-#[derive(Default)]
-pub(super) struct LocalMembers {
-    places: BTreeMap<Bytes, PathBuf>,
-    /// Some folder could not be listed.
-    is_incomplete: bool,
-}
-
-impl LocalMembers {
-    fn list(group: &FileGroup, place: &Path) -> Self {
-        let mut members = Self::default();
-        let mut folders = vec![(group.root().clone(), place.to_path_buf())];
-        while let Some((key, folder)) = folders.pop() {
-            let listed = members.add_folder(group, &key, &folder, &mut folders);
-            members.is_incomplete |= listed.is_err_and(|error| !is_absent(&error));
-        }
-        members
-    }
-
-    fn add_folder(
-        &mut self,
-        group: &FileGroup,
-        key: &[u8],
-        folder: &Path,
-        subfolders: &mut Vec<(Bytes, PathBuf)>,
-    ) -> io::Result<()> {
-        for child in fs::read_dir(folder)? {
-            let child = child?;
-            let name = child.file_name();
-            let key = [key, &names::slashed(name.as_ref())].concat();
-            let kind = child.file_type()?;
-            if kind.is_dir() {
-                subfolders.push(([&key[..], b"/"].concat().into(), child.path()));
-            } else if (kind.is_file() || kind.is_symlink())
-                && !is_trace(group, &key)
-                && !temporary::is_stale(folder, &name)
-            {
-                self.places.insert(key.into(), child.path());
-            }
-        }
-        Ok(())
-    }
-}
-
-fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-}
-
-/// In a repository the name alone tells, so no member needs a system call for its size.
-fn is_trace(group: &FileGroup, key: &[u8]) -> bool {
-    group.is_reader_trace(key, 0)
+fn has_repository_name(folder: &Path) -> bool {
+    let name = names::slashed(folder.file_name().unwrap_or_default().as_ref());
+    FileGroup::of(&[&name[..], b"/"].concat().into()).is_some()
 }
 
 impl Rounds<'_> {
@@ -114,9 +66,11 @@ impl Rounds<'_> {
         }
         let Some(plan) = self.plan_for(key, entry, wanted).await? else { return Ok(false) };
         let Some(Repository { group, local, .. }) = &self.repository else { return Ok(false) };
+        // An old lock file would stop Git, so a trace is added to a local repository only if it is named.
+        let skips_trace = group.is_reader_trace(key, entry.size) && !self.named.contains(key);
         match plan {
             Plan::Create => return Ok(false),
-            Plan::Complete if entry.kind == Kind::Dir || !is_trace(group, key) => return Ok(false),
+            Plan::Complete if !skips_trace => return Ok(false),
             _ if entry.kind == Kind::Dir => {}
             Plan::Replace if self.options.dry_run => {
                 self.files.stats.files += 1;
@@ -128,7 +82,7 @@ impl Rounds<'_> {
             Plan::Keep => self.files.count_kept(entry),
             Plan::Refuse => match local.places.get(key) {
                 Some(place) if self.files.is_as_it_was(entry, place).await? => self.files.count_same(entry),
-                _ if is_trace(group, key) => self.files.count_same(entry),
+                _ if skips_trace => self.files.count_same(entry),
                 _ => {
                     let why = "the Git repository here differs from the stored one, and is only replaced as a whole: \
                                name its .git folder, or restore to another place";
@@ -140,8 +94,9 @@ impl Rounds<'_> {
     }
 
     /// Whether the comparison of its repository has found this entry in its place.
-    pub(super) fn is_verified(&self, key: &Bytes) -> bool {
-        self.repository.as_ref().is_some_and(|it| it.plan == Some(Plan::Complete) && it.local.places.contains_key(key))
+    pub(super) fn is_verified(&self, Job { key, entry, .. }: &Job) -> bool {
+        let Some(Repository { group, plan: Some(Plan::Complete), local, .. }) = &self.repository else { return false };
+        local.places.contains_key(key) && group.is_significant(key, entry.size)
     }
 
     /// Returns `None` outside a repository, and before the first selected member of one.
@@ -160,7 +115,7 @@ impl Rounds<'_> {
                 self.named.iter().any(|named| root.starts_with(named))
             };
             let is_selected = is_selected && wanted == Wanted::Yes;
-            Repository { group, is_selected, plan: None, local: LocalMembers::default() }
+            Repository { group, is_selected, plan: None, local: LocalRepository::default() }
         });
         let mut planned = Ok(());
         if repository.plan.is_none() && wanted != Wanted::No {
@@ -178,13 +133,13 @@ impl Rounds<'_> {
             None => self.place_of(&key).await?,
         };
         // Under another name it is a plain folder.
-        if place.ends_with(REPOSITORY) {
-            repository.local = LocalMembers::list(&repository.group, &place);
+        if has_repository_name(&place) {
+            repository.local = LocalRepository::list(&repository.group, &place);
         }
         let local = &repository.local;
         let plan = if local.places.is_empty() && !local.is_incomplete {
             Plan::Create
-        } else if self.has_all_of(local).await? {
+        } else if self.has_all_of(&repository.group, local).await? {
             Plan::Complete
         } else if self.options.keep {
             Plan::Keep
@@ -198,9 +153,9 @@ impl Rounds<'_> {
         Ok(())
     }
 
-    /// Whether the snapshot has each local member with the same contents.
-    async fn has_all_of(&self, local: &LocalMembers) -> Result<bool, FileError> {
-        for (key, place) in &local.places {
+    /// Whether the snapshot has each significant local member with the same contents.
+    async fn has_all_of(&self, group: &FileGroup, local: &LocalRepository) -> Result<bool, FileError> {
+        for (key, place) in local.significant(group) {
             tokio::task::consume_budget().await;
             let is_same = match self.reader.get(key).await {
                 Ok(Some(entry)) if matches!(entry.kind, Kind::File | Kind::Symlink) => {
@@ -223,7 +178,7 @@ impl Rounds<'_> {
         let Job { key, place, .. } = job;
         self.places.check(place)?;
         let group = FileGroup::Repository(key.clone());
-        let local = LocalMembers::list(&group, place);
+        let local = LocalRepository::list(&group, place);
         for (key, member) in &local.places {
             let Ok(there) = fs::symlink_metadata(member) else { continue };
             if !self.files.examine(key, member, &there).await {
@@ -238,6 +193,7 @@ impl Rounds<'_> {
             temporary::clear(parent);
         }
         let staged = TempFolder::beside(place, "new");
+        self.files.is_keeping_both |= matches!(self.files.replacing(), Replacing::Safely { .. });
         let stats = self.stage_repository(job, &local, &staged.path).await?;
         // Nothing below waits, so an interrupt cannot stop it halfway.
         let discarded = TempFolder::beside(place, "old");
@@ -258,7 +214,7 @@ impl Rounds<'_> {
     /// Reports a repository as replaced, and moves it aside if that would lose anything. Returns whether it has moved.
     fn displace_repository(&mut self, group: &FileGroup, place: &Path) -> Result<bool, FileError> {
         // Git may have written to it since it was examined.
-        let local = LocalMembers::list(group, place);
+        let local = LocalRepository::list(group, place);
         let displacer = match self.files.replacing() {
             Replacing::Safely { displacer, .. } if local.is_incomplete => Some(displacer),
             replacing => replacing.displacer_for(local.places.values().map(PathBuf::as_path)),
@@ -272,7 +228,7 @@ impl Rounds<'_> {
     async fn stage_repository(
         &mut self,
         Job { key, entry, place }: &Job,
-        local: &LocalMembers,
+        local: &LocalRepository,
         staged: &Path,
     ) -> Result<RestoreStats, FileError> {
         let outer_reporter = self.reporter;

@@ -1,0 +1,70 @@
+//! Lists a `.git` folder on this computer, so that a restore or a recovery can compare it with a stored one.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::temporary;
+use crate::file_group::FileGroup;
+use crate::os::names;
+
+/// In a repository, a member's name alone says what it is, so no member needs a system call for its size.
+const ANY_SIZE: u64 = 0;
+
+/// The files and links in a local `.git` folder, without reader traces and temporary files.
+#[derive(Default)]
+pub(crate) struct LocalRepository {
+    /// Their paths, by the keys that they would have.
+    pub(crate) places: BTreeMap<Bytes, PathBuf>,
+    /// Some folder could not be listed.
+    pub(crate) is_incomplete: bool,
+}
+
+impl LocalRepository {
+    /// It is empty if there is no folder at `place`.
+    pub(crate) fn list(group: &FileGroup, place: &Path) -> Self {
+        let mut repository = Self::default();
+        let mut folders = vec![(group.root().clone(), place.to_path_buf())];
+        while let Some((key, folder)) = folders.pop() {
+            let listed = repository.add_folder(group, &key, &folder, &mut folders);
+            repository.is_incomplete |= listed.is_err_and(|error| !is_absent(&error));
+        }
+        repository
+    }
+
+    /// The members that are a change to the `group` if they differ from the stored ones.
+    pub(crate) fn significant(&self, group: &FileGroup) -> Vec<(&Bytes, &PathBuf)> {
+        self.places.iter().filter(|(key, _)| group.is_significant(key, ANY_SIZE)).collect()
+    }
+
+    fn add_folder(
+        &mut self,
+        group: &FileGroup,
+        key: &[u8],
+        folder: &Path,
+        subfolders: &mut Vec<(Bytes, PathBuf)>,
+    ) -> io::Result<()> {
+        for child in fs::read_dir(folder)? {
+            let child = child?;
+            let name = child.file_name();
+            let key = [key, &names::slashed(name.as_ref())].concat();
+            let kind = child.file_type()?;
+            if kind.is_dir() {
+                subfolders.push(([&key[..], b"/"].concat().into(), child.path()));
+            } else if (kind.is_file() || kind.is_symlink())
+                && !group.is_reader_trace(&key, ANY_SIZE)
+                && temporary::owner_of(&name).is_none()
+            {
+                self.places.insert(key.into(), child.path());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
