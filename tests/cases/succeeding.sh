@@ -79,6 +79,56 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
     ends 1 tells cat 'has replaced'
 }
 
+# commits NAME FOLDER BRANCH: that user commits a new file on a branch.
+commits() {
+    has "$1" "$2/$3" "$1"
+    at "$1" git -C "$2" checkout -qB "$3"
+    at "$1" git -C "$2" add .
+    at "$1" git -C "$2" -c user.name="$1" -c user.email="$1@example.org" commit -qm "$3"
+}
+
+# history_of FOLDER: checks a repository in Kate's home, and prints its commits.
+history_of() {
+    at kate git -C "$1" fsck --full --strict >&2 && at kate git -C "$1" log --all --format=%s | sort | xargs
+}
+
+case_the_last_changes_of_a_file_group_come_as_a_whole() {
+    needs git sqlite3
+    club
+    house cat
+    house kate
+    for name in both theirs ours deleted; do
+        at cat git init -q --template= "Docs/$name"
+        commits cat "Docs/$name" first
+    done
+    at cat sqlite3 Docs/notes.db 'pragma journal_mode = wal; create table t (a)'
+    for name in {1..60}; do echo "$name" >"home/cat/Docs/$name"; done
+    joins cat --folder Docs
+    at kate potluck recover --yes --replace --sheet "$here/cat.txt"
+    at kate potluck agent stop
+    for name in both ours deleted; do commits kate "Docs/$name" kate; done
+    # These only read, but leave traces.
+    at kate git -C Docs/theirs status
+    at kate sqlite3 -readonly Docs/notes.db 'select * from t'
+    test -e home/kate/Docs/notes.db-wal
+    at cat git -C Docs/ours status
+    for name in both theirs; do commits cat "Docs/$name" cat; done
+    at cat git -C Docs/both gc -q
+    at cat git -C Docs/theirs pack-refs --all
+    at cat sqlite3 Docs/notes.db 'insert into t values (1)'
+    rm -r home/cat/Docs/deleted
+    cp -a home/kate/Docs/both/.git before
+    backs_up cat
+    backs_up kate
+    diff -r before home/kate/Docs/both/.git
+    same "$(history_of "$here/home/kate/From "*/Docs/both)" 'cat first'
+    same "$(history_of Docs/theirs)" 'cat first'
+    silent at kate git -C Docs/theirs status --porcelain
+    for name in ours deleted; do same "$(history_of "Docs/$name")" 'first kate'; done
+    same "$(at kate sqlite3 Docs/notes.db 'select * from t')" 1
+    same "$(ls home/kate/From*/Docs)" both
+}
+
 case_a_replaced_computer_that_stays_off_is_retired_when_the_wait_ends() {
     club
     cat_has_photos

@@ -16,6 +16,7 @@ mod likeness;
 mod occupant;
 mod places;
 mod plan;
+mod repositories;
 mod shut_out;
 mod source;
 mod survivors;

@@ -269,6 +269,7 @@ impl Attempt<'_> {
             follows_wave: occasion == Occasion::AfterWave,
             needs_syncs: occasion != Occasion::AfterWave || !part.failures.lock().reasons.is_empty(),
             unsynced: Vec::new(),
+            repository: None,
             is_handed_over: progress.is_handed_over,
         };
         part.difference = Difference::default();

@@ -8,12 +8,13 @@ use bytes::Bytes;
 use super::ledger::{Ledger, ShortHash, Sighting, short_hash};
 use super::likeness::LocalFile;
 use super::occupant::{Occupant, Piece};
+use super::repositories::{MatchBy, RepositoryAction, RepositoryPlan};
 use super::source::PartSource;
 use super::tally::{PartResult, gap_at};
 use crate::archive::databases;
 use crate::archive::syncer::Syncer;
 use crate::archive::{FileError, Reporter, Unlisted};
-use crate::file_group::JOURNAL_SUFFIXES;
+use crate::file_group::FileGroup;
 use crate::os::{FileMetadata, NameBytes};
 use crate::session::{Choices, SessionError, is_loss};
 use crate::vault::attributes::Attributes;
@@ -86,6 +87,8 @@ pub(super) struct Comparison<'a> {
     /// Whether a file that it finds may be only in memory: it was copied in, or its wave was cut short.
     pub(super) needs_syncs: bool,
     pub(super) unsynced: Vec<UnsyncedSighting>,
+    /// The repository that the current key is in.
+    pub(super) repository: Option<RepositoryPlan>,
 }
 
 /// A sighting that enters the ledger once these paths are synced.
@@ -108,8 +111,12 @@ impl Comparison<'_> {
             while let Some((key, entry)) = unlisted.entry(&mut scan).await? {
                 // A long run of files that need no request must not keep a signal waiting.
                 tokio::task::consume_budget().await;
+                if logs.remove(&key) || source.skips(&key) {
+                    continue;
+                }
+                self.enter_repository(&key).await?;
                 match entry.kind {
-                    _ if logs.remove(&key) || source.skips(&key) => {}
+                    _ if self.repository_action() == Some(RepositoryAction::Skip) => {}
                     Kind::Dir => self.folder(&key, &mut found, &mut folders),
                     _ => self.file(&key, &entry, &mut found, &mut logs).await?,
                 }
@@ -134,6 +141,23 @@ impl Comparison<'_> {
         Ok(found)
     }
 
+    async fn enter_repository(&mut self, key: &Bytes) -> Result<(), SessionError> {
+        let Some(group) = self.source.repository_of(key) else {
+            self.repository = None;
+            return Ok(());
+        };
+        if self.repository.as_ref().is_none_or(|current| current.group != group) {
+            let match_by = if self.trusts_times { MatchBy::SizeAndTime } else { MatchBy::Contents };
+            let plan = Box::pin(RepositoryPlan::new(self.source, group, self.ledger, match_by)).await?;
+            self.repository = Some(plan);
+        }
+        Ok(())
+    }
+
+    fn repository_action(&self) -> Option<RepositoryAction> {
+        self.repository.as_ref().map(|plan| plan.action)
+    }
+
     fn sync(&mut self) -> Result<(), FileError> {
         let paths = self.unsynced.iter().flat_map(|unsynced| &unsynced.paths).map(PathBuf::as_path);
         let folders = HashSet::<&Path>::from_iter(paths.clone().filter_map(Path::parent));
@@ -154,11 +178,18 @@ impl Comparison<'_> {
         let name = short_hash(place.as_os_str().as_bytes());
         let was_made = self.ledger.get(name).is_some();
         let is_unmounted = found.unmounted.iter().any(|folder| place.starts_with(folder));
-        if is_unmounted || (was_made && self.is_handed_over) {
+        if is_unmounted || self.repository_action() == Some(RepositoryAction::Leave) {
+            return;
+        }
+        if self.repository.as_ref().is_some_and(|plan| !plan.was_back) {
+            // Git needs its empty folders too. They come with the files of any wave.
+            found.due.insert(short_hash(key), None);
+        }
+        if was_made && self.is_handed_over {
             return;
         }
         if self.source.diverts(key) {
-            // Git needs its empty folders too. They go aside with the files of any wave.
+            // Empty folders go aside with the files of any wave.
             return found.due.extend((!self.is_handed_over).then(|| (short_hash(key), None)));
         }
         let is_there = place.is_dir();
@@ -232,13 +263,22 @@ impl Comparison<'_> {
     async fn add_logs(&self, pieces: &mut Vec<Piece>, logs: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         let may_have_some = |entry: &Entry| entry.kind == Kind::File && databases::may_be_one(entry.size);
         if pieces[0].entry.as_ref().is_some_and(may_have_some) {
-            for key in JOURNAL_SUFFIXES.map(|log| databases::key_of(&pieces[0].key, log)) {
+            for key in FileGroup::Database(pieces[0].key.clone()).companions().collect::<Vec<_>>() {
                 let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
                 logs.extend(entry.is_some().then(|| key.clone()));
                 pieces.push(Piece { key, entry });
             }
         }
         Ok(())
+    }
+
+    fn ledger_name(&self, pieces: &[Piece]) -> ShortHash {
+        let Piece { key, entry } = &pieces[0];
+        if let Some((plan, entry)) = self.repository.as_ref().zip(entry.as_ref()) {
+            return plan.ledger_name(self.source, key, entry);
+        }
+        let versions = pieces.iter().flat_map(|piece| &piece.entry).flat_map(Entry::identity);
+        short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)))
     }
 
     /// Looks for a file in the ledger, in its place and aside, and notes the result.
@@ -254,9 +294,14 @@ impl Comparison<'_> {
         if !path::file(key).is_ok_and(|plain| plain == key) || !place.starts_with(&source.target.folder) {
             return Ok(None);
         }
-        let versions = pieces.iter().flat_map(|piece| &piece.entry).flat_map(Entry::identity);
-        let name = short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)));
-        let before = self.ledger.get(name);
+        let name = self.ledger_name(pieces);
+        let mut before = self.ledger.get(name);
+        match self.repository_action() {
+            Some(RepositoryAction::Leave) => return Ok(Some(Sighting::InPlace)),
+            // The members that came before the local repository was changed must go aside too.
+            Some(RepositoryAction::Aside) if before == Some(Sighting::InPlace) => before = None,
+            _ => {}
+        }
         let was_back = matches!(before, Some(Sighting::InPlace | Sighting::Aside));
         if is_unmounted || (was_back && !self.looks_again) {
             return Ok(before);
@@ -268,7 +313,18 @@ impl Comparison<'_> {
             let Some(destination) = destination else { continue };
             // If the file went aside, what has its place is known to be something else.
             let trusts_times = trusts_times && before.is_none_or(|before| before == there);
-            let occupant = source.occupant(pieces, destination, trusts_times, self.reporter).await?;
+            let mut occupant = source.occupant(pieces, destination, trusts_times, self.reporter).await?;
+            // An index that `git status` has rewritten is no change, and would not match the repository's new state.
+            if occupant == Occupant::Other
+                && !was_back
+                && there == Sighting::InPlace
+                && let Some(local) = LocalFile::at(place)
+                && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
+                && source.aside.is_some()
+            {
+                source.outdated.add(place, &local.metadata);
+                occupant = Occupant::Nothing;
+            }
             if occupant == Occupant::TheFile && self.needs_syncs && before != Some(there) {
                 let paths = pieces.iter().map(|piece| destination.of(&piece.key)).collect();
                 self.unsynced.push(UnsyncedSighting { name, sighting: there, paths });

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use potluck_proto::text::composed;
 
 use super::likeness::LocalFile;
-use super::source::PartSource;
-use crate::archive::databases;
-use crate::file_group::{JOURNAL_SUFFIXES, REPOSITORY};
+use super::repositories::MatchBy;
+use super::source::{Destination, PartSource};
+use crate::file_group::FileGroup;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
 use crate::session::{Reader, Session, SessionError};
@@ -52,6 +52,7 @@ fn folded(key: &[u8]) -> String {
 impl Leftovers<'_> {
     pub(super) async fn clear(&self, tally: &mut LeftoverTally) -> Result<(), SessionError> {
         let source = self.source;
+        let mut changed_repositories = HashMap::new();
         let mut arrivals = HashMap::new();
         let mut spellings = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
@@ -64,7 +65,7 @@ impl Leftovers<'_> {
             spellings.insert(folded(&difference.key), difference.key.clone());
             arrivals.extend((new.kind == Kind::File).then(|| (self.session.content_id(&new), difference.key)));
         }
-        let inode = |key: &Bytes| lstat(&source.target.of(key)).ok().map(|it| (it.dev(), it.ino()));
+        let inode = |key: &Bytes| lstat(&self.destination(key).of(key)).ok().map(|it| (it.dev(), it.ino()));
         let mut folders = Vec::new();
         let mut differences = self.older.differences(&source.reader);
         while let Some(difference) = differences.next().await? {
@@ -74,9 +75,12 @@ impl Leftovers<'_> {
             if !self.is_ours(&key) || is_respelled() || !self.was_deleted(&key).await? {
                 continue;
             }
+            if self.is_needed_by_group(&key, &mut changed_repositories).await? {
+                continue;
+            }
             if old.kind == Kind::Dir {
-                folders.push(source.target.of(&key));
-            } else if !self.is_needed_by_others(&key).await? {
+                folders.push(self.destination(&key).of(&key));
+            } else {
                 self.take_away(&key, &old, arrivals.get(&self.session.content_id(&old)), tally).await?;
             }
         }
@@ -85,15 +89,24 @@ impl Leftovers<'_> {
         Ok(())
     }
 
-    /// Whether this part has a plain place for the key.
+    /// Where this part brings a key.
+    fn destination(&self, key: &[u8]) -> &Destination {
+        match &self.source.aside {
+            Some(aside) if self.source.diverts(key) => aside,
+            _ => &self.source.target,
+        }
+    }
+
+    /// Whether this part has a plain place for the key. Of what is put aside, only repositories are kept up to date.
     fn is_ours(&self, key: &Bytes) -> bool {
-        let PartSource { root: (root, _), target, .. } = self.source;
+        let (root, _) = &self.source.root;
+        let target = self.destination(key);
         let name = key.strip_suffix(b"/").unwrap_or(key);
         root.ends_with(b"/")
             && key.starts_with(root)
             && path::file(name).is_ok_and(|plain| plain == name)
             && !self.source.skips(key)
-            && !self.source.diverts(key)
+            && (!self.source.diverts(key) || self.source.repository_of(key).is_some())
             && target.leads_straight_to(&target.of(key))
     }
 
@@ -108,23 +121,37 @@ impl Leftovers<'_> {
         Ok(!self.gaps.all().iter().any(|gap| is_within(&name, &gap.path)))
     }
 
-    /// A database and its logs go together, and a repository that both computers have changed stays whole.
-    async fn is_needed_by_others(&self, key: &Bytes) -> Result<bool, SessionError> {
-        let PartSource { target, aside, .. } = self.source;
-        for ending in JOURNAL_SUFFIXES {
-            if key.strip_suffix(ending.as_bytes()).is_some_and(|database| target.of(database).is_file()) {
-                return Ok(true);
+    /// Whether a key belongs to a file group that stays, and so must stay whole. `changed_repositories` remembers which
+    /// repositories were changed on this computer.
+    async fn is_needed_by_group(
+        &self,
+        key: &Bytes,
+        changed_repositories: &mut HashMap<FileGroup, bool>,
+    ) -> Result<bool, SessionError> {
+        let Some(group) = FileGroup::of(key) else { return Ok(false) };
+        let destination = self.destination(key);
+        if matches!(group, FileGroup::Repository(_)) {
+            if !changed_repositories.contains_key(&group) {
+                let is_changed = self.source.is_repository_changed(&group, destination, MatchBy::SizeAndTime).await?;
+                changed_repositories.insert(group.clone(), is_changed);
             }
-            let log = databases::key_of(key, ending);
-            if let Some(local) = LocalFile::at(&target.of(&log)) {
-                let Some(stored) = self.older.get(&log).await? else { return Ok(true) };
+            return Ok(changed_repositories[&group]);
+        }
+        if key != group.root() {
+            let database = destination.of(group.root()).metadata();
+            return Ok(database.is_ok_and(|it| it.is_file() && group.allows_root_size(it.len())));
+        }
+        for journal in Vec::from_iter(group.companions()) {
+            if let Some(local) = LocalFile::at(&destination.of(&journal))
+                && group.is_significant(&journal, local.metadata.len())
+            {
+                let Some(stored) = self.older.get(&journal).await? else { return Ok(true) };
                 if !local.is_untouched(self.older, &stored).await? {
                     return Ok(true);
                 }
             }
         }
-        let has_conflicts = |folder: &Path| folder.ends_with(REPOSITORY) && folder.exists();
-        Ok(aside.as_ref().is_some_and(|aside| aside.of(key).ancestors().any(has_conflicts)))
+        Ok(false)
     }
 
     async fn take_away(
@@ -134,10 +161,9 @@ impl Leftovers<'_> {
         moved_to: Option<&Bytes>,
         tally: &mut LeftoverTally,
     ) -> Result<(), SessionError> {
-        let target = &self.source.target;
-        let place = target.of(key);
+        let place = self.destination(key).of(key);
         let Some(local) = LocalFile::at(&place) else { return Ok(()) };
-        let new_place = moved_to.map(|key| target.of(key));
+        let new_place = moved_to.map(|key| self.destination(key).of(key));
         if !local.is_untouched(self.older, old).await? {
             return Ok(());
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::likeness::LocalFile;
 use super::source::{Destination, PartSource};
 use crate::archive::{Event, Reporter};
+use crate::file_group::FileGroup;
 use crate::session::SessionError;
 use crate::vault::entry::Entry;
 
@@ -39,19 +40,24 @@ impl PartSource<'_> {
     ) -> Result<Occupant, SessionError> {
         let reader = &self.reader;
         let paths = Vec::from_iter(pieces.iter().map(|piece| destination.of(&piece.key)));
+        let group = FileGroup::Database(pieces[0].key.clone());
         let mut present = Vec::new();
         let mut is_whole = true;
         let mut is_obsolete = false;
         let mut has_own_log = false;
         for (piece, path) in pieces.iter().zip(&paths) {
+            let is_needed = piece.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&piece.key, entry.size));
             let Some(local) = LocalFile::at(path) else {
-                is_whole &= piece.entry.is_none();
+                is_whole &= !is_needed;
                 continue;
             };
             match &piece.entry {
+                _ if local.metadata.is_file() && group.is_reader_trace(&piece.key, local.metadata.len()) => {
+                    is_whole &= !is_needed;
+                }
                 Some(entry) if trusts_times && local.looks_like(entry) => {}
                 Some(entry) if local.equals(reader, entry).await? => reporter.report(Event::Advanced(entry.size)),
-                _ if self.is_obsolete(piece, &local).await? => is_obsolete = true,
+                _ if self.is_obsolete(&piece.key, piece.entry.as_ref(), &local).await? => is_obsolete = true,
                 Some(_) => return Ok(Occupant::Other),
                 None => has_own_log = true,
             }
@@ -84,15 +90,21 @@ impl PartSource<'_> {
         Ok(if is_gone { Occupant::Nothing } else { Occupant::Other })
     }
 
-    async fn is_obsolete(&self, piece: &Piece, local: &LocalFile<'_>) -> Result<bool, SessionError> {
+    /// Whether a local file is an untouched version from a superseded backup, or a remnant of the `entry`.
+    pub(super) async fn is_obsolete(
+        &self,
+        key: &[u8],
+        entry: Option<&Entry>,
+        local: &LocalFile<'_>,
+    ) -> Result<bool, SessionError> {
         for reader in &self.superseded {
-            if let Some(older) = reader.get(&piece.key).await?
+            if let Some(older) = reader.get(key).await?
                 && local.is_untouched(reader, &older).await?
             {
                 return Ok(true);
             }
         }
-        match &piece.entry {
+        match entry {
             Some(entry) => local.is_remnant_of(&self.reader, entry).await,
             None => Ok(false),
         }

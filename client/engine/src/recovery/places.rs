@@ -1,13 +1,10 @@
 //! Where a lost computer's paths lie on this one, which may have another user name or another system.
 
-use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::disks::MountedDisks;
-use crate::file_group::REPOSITORY;
 use crate::known_paths::{SETTINGS, SHELVES};
 use crate::os::names;
 use crate::vault::path;
@@ -30,31 +27,8 @@ pub struct Places {
     pub is_doubted: bool,
 }
 
-/// Most folders of a home that are searched for repositories, the nearest first.
-const SEARCHED: usize = 20_000;
-
-/// The repositories that a member has cloned again already.
-fn repositories(home: &Path) -> Vec<String> {
-    let mounted = MountedDisks::now();
-    let mut found = Vec::new();
-    let mut folders = VecDeque::from([String::new()]);
-    for _ in 0..SEARCHED {
-        let Some(folder) = folders.pop_front() else { break };
-        let entries = home.join(&folder).read_dir().into_iter().flatten().flatten();
-        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name == REPOSITORY {
-                found.push(format!("{folder}{name}"));
-            } else if !name.starts_with('.') && folders.len() < SEARCHED && mounted.kind_at(&entry.path()).is_none() {
-                folders.push_back(format!("{folder}{name}/"));
-            }
-        }
-    }
-    found
-}
-
 fn folders_in_use(home: &Path) -> Vec<String> {
-    let mut all = repositories(home);
+    let mut all = Vec::new();
     for shelf in ["", "Pictures"].into_iter().chain(SHELVES) {
         for entry in home.join(shelf).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

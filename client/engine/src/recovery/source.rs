@@ -1,6 +1,6 @@
 //! One part of a plan, opened for reading: which of its snapshot's files it brings, and where each of them goes.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -11,9 +11,11 @@ use super::places::Places;
 use super::plan::{Part, Plan};
 use crate::archive::OutdatedFiles;
 use crate::computers::facts::{lineage_of, setup_in};
+use crate::file_group::FileGroup;
 use crate::known_paths::starts_potluck;
 use crate::os::names;
-use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State};
+use crate::session::{Freshness, Home, ListedSnapshot, Reader, Session, SessionError, State, is_loss};
+use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::Gaps;
 use crate::vault::path;
@@ -138,6 +140,8 @@ pub(super) struct PartSource<'a> {
     pub(super) superseded: Vec<Reader>,
     /// The local files that came from those, and make way once their newer versions are on the disk.
     pub(super) outdated: OutdatedFiles,
+    /// The keys of the repositories that go aside, because this computer has another state of them.
+    conflicts: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
     newer: Vec<Reader>,
     /// Keys that only other parts bring, with all below them.
@@ -177,6 +181,7 @@ impl<'a> PartSource<'a> {
             aside: plan.places.aside_of(&part.path).map(|(top, folder)| Destination::new(top, folder)),
             superseded: backups.readers(plan.superseded.iter()),
             outdated: OutdatedFiles::default(),
+            conflicts: Mutex::default(),
             newer: backups.readers(plan.parts[..number].iter().filter(is_newer)),
             without: part.without.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten().collect(),
             own_folder: lowered(&resolved(home.path())),
@@ -201,9 +206,37 @@ impl<'a> PartSource<'a> {
         Ok(false)
     }
 
+    /// The same for the `.git` folder with this key. A backup of something inside it has only the folder.
+    pub(super) async fn has_newer_repository(&self, root: &[u8]) -> Result<bool, SessionError> {
+        for reader in &self.newer {
+            match reader.get(root).await {
+                Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|it| it.above) => return Ok(true),
+                Err(why) if !is_loss(&why) => return Err(why),
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
+    /// The repository that a key is in, if this part brings all of it.
+    pub(super) fn repository_of(&self, key: &Bytes) -> Option<FileGroup> {
+        let group = FileGroup::of(key)?;
+        (matches!(group, FileGroup::Repository(_)) && group.root().starts_with(&self.root.0)).then_some(group)
+    }
+
+    /// Lets all members of the `.git` folder with this key go aside.
+    pub(super) fn add_conflict(&self, root: &Bytes) {
+        self.conflicts.lock().insert(root.clone());
+    }
+
     /// Whether a file goes aside even if its place is free.
     pub(super) fn diverts(&self, key: &[u8]) -> bool {
-        self.aside.is_some() && self.places.diverts(key)
+        let is_in_conflict = || {
+            let conflicts = self.conflicts.lock();
+            !conflicts.is_empty()
+                && FileGroup::of(&Bytes::copy_from_slice(key)).is_some_and(|group| conflicts.contains(group.root()))
+        };
+        self.aside.is_some() && (self.places.diverts(key) || is_in_conflict())
     }
 
     /// Notes that a key was restored under another name.

@@ -1,0 +1,143 @@
+//! Decides for each `.git` folder as a whole where a recovery brings it, so that two computers' states are never mixed.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::ledger::{Ledger, ShortHash, Sighting, short_hash};
+use super::likeness::LocalFile;
+use super::source::{Destination, PartSource};
+use crate::archive::{LocalRepository, Unlisted};
+use crate::file_group::FileGroup;
+use crate::session::{SessionError, is_loss};
+use crate::vault::entry::{Entry, Kind};
+
+/// What a comparison does with the members of one stored repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RepositoryAction {
+    /// They belong in their places. The local repository has nothing that the backups lack.
+    InPlace,
+    /// They all go aside, because this computer has another state of the repository.
+    Aside,
+    /// They were all back, and the repository has been used since. Nothing is added to it.
+    Leave,
+    /// Another part brings a newer state of the repository.
+    Skip,
+}
+
+/// What shows that a local file is the stored one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MatchBy {
+    Contents,
+    /// Only a file whose size or time differs is read.
+    SizeAndTime,
+}
+
+/// One stored repository, as a comparison has judged it.
+pub(super) struct RepositoryPlan {
+    pub(super) group: FileGroup,
+    pub(super) action: RepositoryAction,
+    /// Whether the ledger has all of its significant members.
+    pub(super) was_back: bool,
+    /// Identifies the repository's key and the contents of its significant members.
+    version: ShortHash,
+}
+
+impl RepositoryPlan {
+    pub(super) async fn new(
+        source: &PartSource<'_>,
+        group: FileGroup,
+        ledger: &mut Ledger,
+        match_by: MatchBy,
+    ) -> Result<Self, SessionError> {
+        let mut plan = Self { group, action: RepositoryAction::Skip, was_back: true, version: ShortHash::default() };
+        let root = plan.group.root().clone();
+        if source.has_newer_repository(&root).await? {
+            return Ok(plan);
+        }
+        let members = significant_members(source, &plan.group).await?;
+        plan.version = members.iter().fold(short_hash(&root), |version, (key, entry)| {
+            short_hash(&[&version[..], &content_name(source, key, entry)].concat())
+        });
+        let sightings =
+            Vec::from_iter(members.iter().map(|(key, entry)| ledger.get(plan.ledger_name(source, key, entry))));
+        let was_in_place = sightings.iter().all(|sighting| *sighting == Some(Sighting::InPlace));
+        if ledger.get(plan.version) == Some(Sighting::Aside) {
+            source.add_conflict(&root);
+        }
+        plan.action = if source.diverts(&root) {
+            RepositoryAction::Aside
+        } else if !source.is_repository_changed(&plan.group, &source.target, match_by).await? {
+            RepositoryAction::InPlace
+        } else if was_in_place {
+            RepositoryAction::Leave
+        } else if source.aside.is_some() {
+            // The rest must follow, even if the local repository is deleted meanwhile.
+            ledger.set(plan.version, Some(Sighting::Aside));
+            source.add_conflict(&root);
+            RepositoryAction::Aside
+        } else {
+            RepositoryAction::InPlace
+        };
+        plan.was_back = sightings.iter().all(|sighting| *sighting == Some(Sighting::Aside))
+            || (was_in_place && plan.action != RepositoryAction::Aside);
+        Ok(plan)
+    }
+
+    /// A member's name in the ledger. It changes with the repository's version, so each version comes back in full.
+    pub(super) fn ledger_name(&self, source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
+        short_hash(&[&content_name(source, key, entry)[..], &self.version].concat())
+    }
+}
+
+fn content_name(source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
+    short_hash(&[key, b"\0", &entry.content_id(source.reader.keys()).0[..]].concat())
+}
+
+async fn significant_members(source: &PartSource<'_>, group: &FileGroup) -> Result<Vec<(Bytes, Entry)>, SessionError> {
+    let mut members = Vec::new();
+    let mut scan = source.reader.scan_whole(group.root().clone());
+    // The comparison's own scan reports what cannot be listed.
+    while let Some((key, entry)) = Unlisted::default().entry(&mut scan).await? {
+        let has_contents = matches!(entry.kind, Kind::File | Kind::Symlink);
+        if has_contents && group.is_significant(&key, entry.size) && !source.skips(&key) {
+            members.push((key, entry));
+        }
+    }
+    Ok(members)
+}
+
+impl PartSource<'_> {
+    /// Whether the repository in a `destination` has a significant member that no backup of this recovery has brought.
+    pub(super) async fn is_repository_changed(
+        &self,
+        group: &FileGroup,
+        destination: &Destination,
+        match_by: MatchBy,
+    ) -> Result<bool, SessionError> {
+        let local = LocalRepository::list(group, &destination.of(group.root()));
+        for (key, place) in local.significant(group) {
+            tokio::task::consume_budget().await;
+            match self.is_from_backup(key, place, match_by).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(true),
+                // The comparison of that member reports it.
+                Err(why) if is_loss(&why) => {}
+                Err(why) => return Err(why),
+            }
+        }
+        Ok(local.is_incomplete)
+    }
+
+    async fn is_from_backup(&self, key: &Bytes, place: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
+        let Some(local) = LocalFile::at(place) else { return Ok(true) };
+        let entry = self.reader.get(key).await?;
+        if let Some(entry) = &entry
+            && ((match_by == MatchBy::SizeAndTime && local.looks_like(entry))
+                || local.equals(&self.reader, entry).await?)
+        {
+            return Ok(true);
+        }
+        self.is_obsolete(key, entry.as_ref(), &local).await
+    }
+}
