@@ -81,7 +81,7 @@ case_a_replaced_computer_hands_its_last_changes_over_and_retires() {
 
 # commits NAME FOLDER BRANCH: that user commits a new file on a branch.
 commits() {
-    has "$1" "$2/$3" "$1"
+    has "$1" "$2/$3" "$1 in $2"
     at "$1" git -C "$2" checkout -qB "$3"
     at "$1" git -C "$2" add .
     at "$1" git -C "$2" -c user.name="$1" -c user.email="$1@example.org" commit -qm "$3"
@@ -97,12 +97,12 @@ case_the_last_changes_of_a_file_group_come_as_a_whole() {
     club
     house cat
     house kate
-    for name in both theirs ours deleted; do
+    for name in both theirs ours deleted gone moved; do
         at cat git init -q --template= "Docs/$name"
         commits cat "Docs/$name" first
     done
     at cat sqlite3 Docs/notes.db 'pragma journal_mode = wal; create table t (a)'
-    for name in {1..60}; do echo "$name" >"home/cat/Docs/$name"; done
+    for name in {1..99}; do echo "$name" >"home/cat/Docs/$name"; done
     joins cat --folder Docs
     at kate potluck recover --yes --replace --sheet "$here/cat.txt"
     at kate potluck agent stop
@@ -116,7 +116,8 @@ case_the_last_changes_of_a_file_group_come_as_a_whole() {
     at cat git -C Docs/both gc -q
     at cat git -C Docs/theirs pack-refs --all
     at cat sqlite3 Docs/notes.db 'insert into t values (1)'
-    rm -r home/cat/Docs/deleted
+    rm -r home/cat/Docs/{deleted,gone}
+    mv home/cat/Docs/{moved,new}
     cp -a home/kate/Docs/both/.git before
     backs_up cat
     backs_up kate
@@ -127,6 +128,11 @@ case_the_last_changes_of_a_file_group_come_as_a_whole() {
     for name in ours deleted; do same "$(history_of "Docs/$name")" 'first kate'; done
     same "$(at kate sqlite3 Docs/notes.db 'select * from t')" 1
     same "$(ls home/kate/From*/Docs)" both
+    # Only a whole repository is put aside.
+    deleted=$(find "$here"/home/kate/From*/Deleted* -name .git)
+    [[ $deleted == */gone/.git ]]
+    same "$(history_of "${deleted%/.git}") $(history_of Docs/new)" 'first first'
+    same "$(cd home/kate/Docs && echo [a-z]*/)" 'both/ deleted/ new/ ours/ theirs/'
 }
 
 case_a_replaced_computer_that_stays_off_is_retired_when_the_wait_ends() {

@@ -2,6 +2,9 @@
 //!
 //! Only a file that is untouched here goes. It is put aside, unless the same bytes are at its new place. What the newer
 //! backup lacks for a gap or an exclusion was not deleted, and stays.
+//!
+//! A repository is never put aside in part. If it still exists, its obsolete members are deleted, just as its changed
+//! ones were replaced.
 
 use std::collections::HashMap;
 use std::fs;
@@ -9,11 +12,13 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use potluck_proto::id::Digest;
 use potluck_proto::text::composed;
 
 use super::likeness::LocalFile;
 use super::repositories::MatchBy;
 use super::source::{Destination, PartSource};
+use crate::archive::LocalRepository;
 use crate::file_group::FileGroup;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
@@ -35,6 +40,29 @@ pub(super) struct LeftoverTally {
     pub(super) stuck: u64,
 }
 
+impl LeftoverTally {
+    /// Counts an attempt to clear a `place`, which puts this number of files aside if it succeeds.
+    fn count(&mut self, place: &Path, put_aside: u64, result: io::Result<()>) {
+        match result {
+            Ok(()) => self.put_aside += put_aside,
+            Err(error) => {
+                tracing::warn!(%error, ?place, "a file that the old computer has deleted stays");
+                self.stuck += 1;
+            }
+        }
+    }
+}
+
+/// The keys of the files that only the newer backup has, by their contents.
+type Arrivals = HashMap<Digest, Bytes>;
+
+/// What is done with the members of a repository that the newer backup lacks.
+#[derive(Clone, Copy, PartialEq)]
+enum ObsoleteMembers {
+    Keep,
+    Delete,
+}
+
 pub(super) struct Leftovers<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a PartSource<'a>,
@@ -52,7 +80,6 @@ fn folded(key: &[u8]) -> String {
 impl Leftovers<'_> {
     pub(super) async fn clear(&self, tally: &mut LeftoverTally) -> Result<(), SessionError> {
         let source = self.source;
-        let mut changed_repositories = HashMap::new();
         let mut arrivals = HashMap::new();
         let mut spellings = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
@@ -67,6 +94,7 @@ impl Leftovers<'_> {
         }
         let inode = |key: &Bytes| lstat(&self.destination(key).of(key)).ok().map(|it| (it.dev(), it.ino()));
         let mut folders = Vec::new();
+        let mut repositories = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
         while let Some(difference) = differences.next().await? {
             let (key, Some(old), None) = (difference.key, difference.left, difference.right) else { continue };
@@ -75,13 +103,32 @@ impl Leftovers<'_> {
             if !self.is_ours(&key) || is_respelled() || !self.was_deleted(&key).await? {
                 continue;
             }
-            if self.is_needed_by_group(&key, &mut changed_repositories).await? {
+            let repository = FileGroup::of(&key).filter(|group| matches!(group, FileGroup::Repository(_)));
+            if let Some(group) = &repository {
+                if !repositories.contains_key(group) {
+                    repositories.insert(group.clone(), self.clear_repository(group, &arrivals, tally).await?);
+                }
+                if repositories[group] == ObsoleteMembers::Keep {
+                    continue;
+                }
+            }
+            let place = self.destination(&key).of(&key);
+            if old.kind == Kind::Dir {
+                folders.push(place);
                 continue;
             }
-            if old.kind == Kind::Dir {
-                folders.push(self.destination(&key).of(&key));
+            let Some(local) = LocalFile::at(&place) else { continue };
+            if self.is_needed_by_database(&key).await? || !local.is_untouched(self.older, &old).await? {
+                continue;
+            }
+            let may_delete = repository.is_some() || self.has_twin(&old, &arrivals).await?;
+            if !local.is_unchanged() {
+                continue;
+            }
+            if may_delete {
+                tally.count(&place, 0, fs::remove_file(&place));
             } else {
-                self.take_away(&key, &old, arrivals.get(&self.session.content_id(&old)), tally).await?;
+                tally.count(&place, 1, self.put_aside(&key, &place));
             }
         }
         // A folder that still has a file stays.
@@ -121,22 +168,54 @@ impl Leftovers<'_> {
         Ok(!self.gaps.all().iter().any(|gap| is_within(&name, &gap.path)))
     }
 
-    /// Whether a key belongs to a file group that stays, and so must stay whole. `changed_repositories` remembers which
-    /// repositories were changed on this computer.
-    async fn is_needed_by_group(
+    /// Takes a repository away as a whole if the old computer has deleted or moved it, and it is unchanged here.
+    async fn clear_repository(
         &self,
-        key: &Bytes,
-        changed_repositories: &mut HashMap<FileGroup, bool>,
-    ) -> Result<bool, SessionError> {
-        let Some(group) = FileGroup::of(key) else { return Ok(false) };
-        let destination = self.destination(key);
-        if matches!(group, FileGroup::Repository(_)) {
-            if !changed_repositories.contains_key(&group) {
-                let is_changed = self.source.is_repository_changed(&group, destination, MatchBy::SizeAndTime).await?;
-                changed_repositories.insert(group.clone(), is_changed);
-            }
-            return Ok(changed_repositories[&group]);
+        group: &FileGroup,
+        arrivals: &Arrivals,
+        tally: &mut LeftoverTally,
+    ) -> Result<ObsoleteMembers, SessionError> {
+        let root = group.root();
+        let destination = self.destination(root);
+        if !self.is_ours(root) || self.source.is_repository_changed(group, destination, MatchBy::SizeAndTime).await? {
+            return Ok(ObsoleteMembers::Keep);
         }
+        if !self.was_deleted(root).await? {
+            return Ok(ObsoleteMembers::Delete);
+        }
+        let place = destination.of(root);
+        if !place.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+            return Ok(ObsoleteMembers::Keep);
+        }
+        let local = LocalRepository::list(group, &place);
+        if self.was_moved(group, &local, arrivals).await? {
+            tally.count(&place, 0, fs::remove_dir_all(&place));
+        } else {
+            tally.count(&place, local.places.len() as u64, self.put_aside(root, &place));
+        }
+        Ok(ObsoleteMembers::Keep)
+    }
+
+    /// Whether each significant member of a local repository is untouched, and has arrived at a new place too.
+    async fn was_moved(
+        &self,
+        group: &FileGroup,
+        repository: &LocalRepository,
+        arrivals: &Arrivals,
+    ) -> Result<bool, SessionError> {
+        for (key, place) in repository.significant(group) {
+            let Some((old, local)) = self.older.get(key).await?.zip(LocalFile::at(place)) else { return Ok(false) };
+            if !local.is_untouched(self.older, &old).await? || !self.has_twin(&old, arrivals).await? {
+                return Ok(false);
+            }
+        }
+        Ok(!repository.is_incomplete)
+    }
+
+    /// Whether a key is a journal of a database that stays, or a database with a journal that was written here.
+    async fn is_needed_by_database(&self, key: &Bytes) -> Result<bool, SessionError> {
+        let Some(group @ FileGroup::Database(_)) = FileGroup::of(key) else { return Ok(false) };
+        let destination = self.destination(key);
         if key != group.root() {
             let database = destination.of(group.root()).metadata();
             return Ok(database.is_ok_and(|it| it.is_file() && group.allows_root_size(it.len())));
@@ -154,38 +233,18 @@ impl Leftovers<'_> {
         Ok(false)
     }
 
-    async fn take_away(
-        &self,
-        key: &Bytes,
-        old: &Entry,
-        moved_to: Option<&Bytes>,
-        tally: &mut LeftoverTally,
-    ) -> Result<(), SessionError> {
-        let place = self.destination(key).of(key);
-        let Some(local) = LocalFile::at(&place) else { return Ok(()) };
-        let new_place = moved_to.map(|key| self.destination(key).of(key));
-        if !local.is_untouched(self.older, old).await? {
-            return Ok(());
+    /// Whether the same bytes are on this computer under a name that the newer backup has added.
+    async fn has_twin(&self, old: &Entry, arrivals: &Arrivals) -> Result<bool, SessionError> {
+        let new_place = arrivals.get(&self.session.content_id(old)).map(|key| self.destination(key).of(key));
+        match new_place.as_deref().and_then(LocalFile::at) {
+            Some(twin) => twin.equals(self.older, old).await,
+            None => Ok(false),
         }
-        let has_twin = match new_place.as_deref().and_then(LocalFile::at) {
-            Some(twin) => twin.equals(self.older, old).await?,
-            None => false,
-        };
-        if !local.is_unchanged() {
-            return Ok(());
-        }
-        match if has_twin { fs::remove_file(&place) } else { self.put_aside(key, &place) } {
-            Ok(()) => tally.put_aside += u64::from(!has_twin),
-            Err(error) => {
-                tracing::warn!(%error, ?place, "a file that the old computer has deleted stays");
-                tally.stuck += 1;
-            }
-        }
-        Ok(())
     }
 
     fn put_aside(&self, key: &Bytes, place: &Path) -> io::Result<()> {
-        let aside = self.source.places.aside.join(DELETED).join(names::holdable(key));
+        let name = key.strip_suffix(b"/").unwrap_or(key);
+        let aside = self.source.places.aside.join(DELETED).join(names::holdable(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }

@@ -18,8 +18,7 @@ use crate::archive::restore::replacing::Replacing;
 use crate::archive::restore::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::{self, TempFolder};
-use crate::file_group::FileGroup;
-use crate::os::names;
+use crate::file_group::{FileGroup, is_repository_name};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Content, Entry, Kind};
 
@@ -45,11 +44,6 @@ enum Plan {
     Replace,
     /// It differs, and only a part is selected. Restoring that part would mix two moments.
     Refuse,
-}
-
-fn has_repository_name(folder: &Path) -> bool {
-    let name = names::slashed(folder.file_name().unwrap_or_default().as_ref());
-    FileGroup::of(&[&name[..], b"/"].concat().into()).is_some()
 }
 
 impl Rounds<'_> {
@@ -133,7 +127,7 @@ impl Rounds<'_> {
             None => self.place_of(&key).await?,
         };
         // Under another name it is a plain folder.
-        if has_repository_name(&place) {
+        if place.file_name().is_some_and(|name| is_repository_name(name.as_encoded_bytes())) {
             repository.local = LocalRepository::list(&repository.group, &place);
         }
         let local = &repository.local;
