@@ -99,7 +99,12 @@ impl Table {
         let key = key_of(header);
         let covered = self.damaged.entries.get_mut(&key).filter(|entry| entry.generation <= header.generation);
         match covered {
-            Some(entry) if header.damaged => entry.tell(header, self.trash_ms),
+            Some(entry) if header.damaged => {
+                // Neither value ever goes back, and the tombstones of version 0.6 have neither.
+                let complete = header.complete || entry.held.complete;
+                let touched = header.touched.max(entry.held.touched);
+                entry.tell(&RecordHeader { complete, touched, ..*header }, self.trash_ms);
+            }
             Some(_) => self.remove_damaged(&key),
             None => {}
         }

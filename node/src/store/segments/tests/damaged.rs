@@ -91,3 +91,22 @@ fn damage_in_front_of_the_payload_costs_no_block() {
         assert_eq!(intact_blocks(&store, &stripe), [0, 1, 2], "{offset}");
     }
 }
+
+#[test]
+fn a_shard_that_version_0_6_has_given_up_is_served_again_and_keeps_its_state() {
+    let disk = double(1);
+    let stripe = three_blocks(1);
+    let key = key(&stripe, 0);
+    let store = open(&disk);
+    put(&store, &stripe, 0).unwrap();
+    store.hold(key, 7).unwrap();
+    store.set_complete(key).unwrap();
+    let held = store.held(&key.stripe);
+    flip(&disk, &store, key, 5);
+    let tombstone = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, 0) };
+    store.log.append(Job::new(&disk, tombstone, &[], &[], &[])).unwrap();
+    drop(store);
+    let store = open(&disk);
+    assert_eq!(intact_blocks(&store, &stripe), [1, 2]);
+    assert_eq!(store.damaged(&key.stripe), held, "with a lower mark, an older sweep would condemn it");
+}
