@@ -3,8 +3,8 @@
 //! packets are lost or pass one way only, a partition flaps, or a disk corrupts a shard.
 //!
 //! The checks look at the disks, not at the nodes' reports. A stripe with k shards on running nodes must read back
-//! correctly. Once all living nodes are back, every stripe must become whole, and the vault must have every
-//! acknowledged file.
+//! correctly. Once all living nodes are back, every stripe must become whole, its damaged shards must be deleted,
+//! and the vault must have every acknowledged file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -162,6 +162,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Time allowed for every stripe to become whole once all nodes are back.
 const HEALING: Duration = Duration::from_secs(2 * 3600);
+
+/// Time allowed after that for deleting damaged shards. A node visits them at least every ten minutes.
+const RELEASING: Duration = Duration::from_secs(1800);
 
 /// The factor from compressed to realistic times.
 const REAL: u32 = 168;
@@ -617,6 +620,10 @@ impl Run {
             )
         })?;
         (self.report.healing, self.report.packets) = (began.elapsed().as_secs(), self.cluster.network.stats().sent);
+        let are_released = |cluster: &SimCluster| {
+            cluster.running().all(|node| stripes.iter().all(|stripe| node.core().store.damaged(stripe).is_empty()))
+        };
+        self.cluster.until("no damaged shard is left", RELEASING, are_released).await?;
         (0..self.cluster.len()).for_each(|number| self.count(number));
         self.follow_ring();
         self.writer.cluster.refresh().await?;

@@ -33,8 +33,9 @@ use crate::vaults::sweeps::followed::Fate;
 const SHORTEST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
-/// How long a rebuild that found too few blocks is not repeated with the same sources.
-const RETRY_AFTER: Duration = Duration::from_secs(6 * 3600);
+/// While its sources stay the same, the pause after a failed rebuild grows by this factor, up to this limit.
+const RETRY_FACTOR: u32 = 4;
+const LONGEST_RETRY_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
 /// Most shards that one pass visits. All of a disk that has gone away are unreadable.
 const PASS_SHARDS: usize = 16_384;
@@ -42,10 +43,12 @@ const PASS_SHARDS: usize = 16_384;
 /// Most failed rebuilds remembered.
 const REMEMBERED: usize = 16_384;
 
-/// A rebuild in which every source answered, and a row still had fewer than k intact blocks.
+/// A rebuild that found too few intact blocks, or whose result could not be stored.
 struct FailedRebuild {
     sources: Vec<Source>,
     at: Instant,
+    /// How long it is not repeated with these sources.
+    pause: Duration,
 }
 
 struct DamagedShardRepair<'a> {
@@ -118,7 +121,7 @@ impl DamagedShardRepair<'_> {
     /// Visits the damaged shards. A failure does not keep the others waiting; the last one is returned.
     async fn pass(&mut self) -> Result<(), StoreError> {
         let core = self.core;
-        self.failed.retain(|_, failed| failed.at.elapsed() < RETRY_AFTER);
+        self.failed.retain(|_, failed| failed.at.elapsed() < 2 * LONGEST_RETRY_PAUSE);
         let after = self.after;
         let keys = core.blocking(move |core| core.store.damaged_keys(after, PASS_SHARDS)).await?;
         self.after = keys.get(PASS_SHARDS - 1).copied();
@@ -149,10 +152,17 @@ impl DamagedShardRepair<'_> {
         if is_condemned || has_k_intact(&held, &sources) {
             return Ok(());
         }
-        if self.failed.get(&key).is_some_and(|failed| failed.sources == sources) {
+        let earlier = self.failed.get(&key).filter(|failed| failed.sources == sources);
+        if earlier.is_some_and(|failed| failed.at.elapsed() < failed.pause) {
             return Ok(());
         }
-        self.rebuild(view, key, held, sources).await
+        let pause = earlier.map_or(SHORTEST_PAUSE, |failed| LONGEST_RETRY_PAUSE.min(RETRY_FACTOR * failed.pause));
+        self.failed.remove(&key);
+        let is_rebuilt = self.rebuild(view, key, held, &sources).await;
+        if !matches!(is_rebuilt, Ok(true)) && self.failed.len() < REMEMBERED {
+            self.failed.insert(key, FailedRebuild { sources, at: Instant::now(), pause });
+        }
+        is_rebuilt.map(drop)
     }
 
     /// Notes since when the shard's vault has no longer needed it.
@@ -187,37 +197,29 @@ impl DamagedShardRepair<'_> {
         false
     }
 
-    async fn rebuild(
-        &mut self,
-        view: &View,
-        key: ShardKey,
-        held: Held,
-        sources: Vec<Source>,
-    ) -> Result<(), StoreError> {
+    /// Returns whether there were enough intact blocks.
+    async fn rebuild(&self, view: &View, key: ShardKey, held: Held, sources: &[Source]) -> Result<bool, StoreError> {
         let core = self.core;
-        let Some(header) = sources::header(core, view, key, &sources).await else { return Ok(()) };
+        let Some(header) = sources::header(core, view, key, sources).await else { return Ok(false) };
         let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
+        // Fewer than k siblings decode no row, so then only copies of this shard are worth fetching.
+        let siblings = sources.iter().map(|source| source.index).filter(|index| *index != key.index);
+        let can_decode = BTreeSet::from_iter(siblings).len() >= header.scheme.k();
+        let useful = Vec::from_iter(sources.iter().filter(|source| can_decode || source.index == key.index));
         let mut rows = RowRebuild::new(header.clone(), key.index);
-        let mut have_all_answered = true;
-        for source in [own].iter().chain(&sources) {
+        for source in [&own].into_iter().chain(useful) {
             for range in rows.wanted_from(source.index) {
-                let Some(blocks) = sources::fetch(core, view, key.stripe, source, range).await else {
-                    have_all_answered = false;
-                    break;
-                };
+                let Some(blocks) = sources::fetch(core, view, key.stripe, source, range).await else { break };
                 rows = core.executor.run(move || rows.with(&blocks)).await.map_err(std::io::Error::other)?;
             }
         }
         let Some((shard, tree)) = core.executor.run(move || rows.finish()).await.map_err(std::io::Error::other)? else {
             tracing::warn!(stripe = %key.stripe, index = key.index, "too few intact blocks to rebuild a damaged shard");
-            if have_all_answered && self.failed.len() < REMEMBERED {
-                self.failed.insert(key, FailedRebuild { sources, at: Instant::now() });
-            }
-            return Ok(());
+            return Ok(false);
         };
         self.store(header, held, shard, tree).await?;
-        self.announce(view, key.stripe, &sources).await;
-        Ok(())
+        self.announce(view, key.stripe, sources).await;
+        Ok(true)
     }
 
     async fn store(&self, header: SignedHeader, held: Held, shard: Bytes, tree: BlockTree) -> Result<(), StoreError> {

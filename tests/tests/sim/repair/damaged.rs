@@ -1,6 +1,6 @@
 //! Damaged shards count as missing, and still give their intact blocks to readers and to repair.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use potluck::cluster::ReadError;
 use potluck_node::config::Settings;
@@ -12,7 +12,9 @@ use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, ready, told_indices, whole};
 use potluck_tests::sim::{self, NetConfig};
-use potluck_tests::vaults::{create, noise, prune, remove, store};
+use potluck_tests::vaults::{create, noise, prune, remove, store, swept};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::{LIMIT, count};
 use crate::{seconds, seed};
@@ -77,6 +79,86 @@ fn a_stripe_whose_shards_are_all_damaged_in_different_rows_is_read_and_repaired(
     }
 }
 
+/// A stripe, and the intact blocks on running nodes as pairs of a row and a shard's index.
+struct Damaged {
+    stripe: StripeId,
+    scheme: Scheme,
+    intact: BTreeSet<(u64, usize)>,
+}
+
+impl Damaged {
+    fn can_decode(&self, row: u64) -> bool {
+        self.intact.range((row, 0)..(row + 1, 0)).count() >= self.scheme.k()
+    }
+
+    fn can_be_repaired(&self) -> bool {
+        (0..ROWS).all(|row| self.can_decode(row))
+    }
+
+    async fn assert_exactly_the_decodable_blocks_are_read(&self, writer: &Writer) {
+        for block in 0..self.scheme.k() as u64 * ROWS {
+            let row = block % ROWS;
+            let range = block * BLOCK..(block + 1) * BLOCK;
+            let stored = &writer.put[&self.stripe][range.start as usize..range.end as usize];
+            let is_left = self.can_decode(row) || self.intact.contains(&(row, (block / ROWS) as usize));
+            let is_right = writer.cluster.read(self.stripe, range).await.ok().map(|bytes| bytes == stored);
+            assert_eq!(is_right, is_left.then_some(true), "seed {}: block {block} of {:?}", seed(), self.intact);
+        }
+    }
+}
+
+#[test]
+fn after_random_damage_all_decodable_blocks_are_read_and_all_decodable_stripes_are_repaired() {
+    const NODES: usize = 6;
+    const DEAD: usize = NODES - 1;
+    sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
+        let (mut cluster, mut writer) = ready(network, seed(), NODES, NODES, quick()).await;
+        let mut all = Vec::new();
+        for (k, m) in [(1, 1), (1, 2), (2, 2), (2, 2), (2, 3), (2, 3), (3, 2), (3, 2)] {
+            let scheme = Scheme::new(k, m).unwrap();
+            let (stripe, _) = writer.put(scheme, k * (ROWS * BLOCK) as usize).await.unwrap();
+            all.push(Damaged { stripe, scheme, intact: BTreeSet::new() });
+        }
+        let held_on = |cluster: &SimCluster, number: usize, stripe: &StripeId| cluster.store(number).held(stripe);
+        let are_complete = |cluster: &SimCluster| {
+            all.iter()
+                .all(|it| (0..NODES).flat_map(|number| held_on(cluster, number, &it.stripe)).all(|it| it.complete))
+        };
+        cluster.until("the stripes are proved", seconds(900), are_complete).await.unwrap();
+        let mut rng = StdRng::seed_from_u64(seed());
+        let mut shards = Vec::new();
+        for (damaged, number) in (0..all.len()).flat_map(|damaged| (0..DEAD).map(move |number| (damaged, number))) {
+            let Damaged { stripe, intact, .. } = &mut all[damaged];
+            for held in held_on(&cluster, number, stripe) {
+                let key = ShardKey { stripe: *stripe, index: held.index };
+                for row in 0..ROWS {
+                    if rng.random_ratio(1, 4) {
+                        assert!(cluster.damage_row(number, key, row));
+                    } else {
+                        intact.insert((row, key.index));
+                    }
+                }
+                shards.push((number, key));
+            }
+        }
+        cluster.kill(DEAD).await;
+        for damaged in &all {
+            damaged.assert_exactly_the_decodable_blocks_are_read(&writer).await;
+        }
+        // A scrub finds the damage that no read has touched.
+        for (number, key) in shards {
+            let _ = cluster.store(number).verify(key);
+        }
+        let are_repaired = |cluster: &SimCluster| {
+            all.iter().filter(|it| it.can_be_repaired()).all(|it| whole(cluster, &it.stripe, it.scheme))
+        };
+        cluster.until("all that can be repaired is whole", seconds(1800), are_repaired).await.unwrap();
+        for damaged in &all {
+            damaged.assert_exactly_the_decodable_blocks_are_read(&writer).await;
+        }
+    });
+}
+
 #[test]
 fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
@@ -89,7 +171,9 @@ fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
         cluster.start(weak).await.unwrap();
         let is_reported = |cluster: &SimCluster| count(cluster, |status| status.stripes_unreadable) > 0;
         cluster.until("the stripe counts as unreadable", seconds(600), is_reported).await.unwrap();
+        let fetched = || cluster.node(weak).unwrap().core().metrics.repair_read_bytes.get();
         tokio::time::sleep(seconds(120)).await;
+        assert_eq!(fetched(), 0, "one sibling cannot rebuild a row, so it is not fetched");
         writer.cluster.refresh().await.unwrap();
         for block in 0..2 * ROWS {
             let range = block * BLOCK..(block + 1) * BLOCK;
@@ -147,7 +231,7 @@ fn what_is_left_of_a_lost_stripe_stays_until_it_is_pruned_and_the_trash_time_is_
         tokio::time::sleep(seconds(1200)).await;
         assert!(kept > 2_000_000 && damaged_bytes(&cluster) == kept);
         remove(&session, "film").await;
-        prune(&session).await;
+        swept(&session, prune(&session).await, 4).await;
         tokio::time::sleep(seconds(800)).await;
         assert_eq!(damaged_bytes(&cluster), kept);
         cluster.until("its space is free", seconds(1800), |cluster| damaged_bytes(cluster) == 0).await.unwrap();
