@@ -188,6 +188,44 @@ case_a_bad_sector_without_parity_costs_only_the_files_that_it_touches() {
     same "$(intact copied)" "$count"
 }
 
+case_the_mount_and_the_gateway_give_the_intact_parts_of_a_damaged_file() {
+    source "$cases/mount.bash"
+    source "$cases/gateway.bash"
+    needs curl mounts
+    fragile_vault
+    head -c 12M /dev/urandom >f/film
+    potluck put f/film film
+    spoil 2 300000
+    mounted m
+    ends 2 cmp m/film f/film
+    # The sector spoils at most two chunks. Each megabyte is right, or fails.
+    local part good=()
+    key all
+    serve
+    for part in $(seq 0 11); do
+        dd if=f/film of=stored bs=1M skip="$part" count=1 status=none
+        dd if=m/film of=got bs=1M skip="$part" count=1 iflag=fullblock status=none || continue
+        cmp stored got
+        curl --fail --range $((part << 20))-$(((part + 1 << 20) - 1)) "$dav/film" | cmp - stored
+        good+=("$part")
+    done
+    ((${#good[@]} >= 6 && ${#good[@]} < 12))
+    unmounted m
+}
+
+case_a_damaged_copy_and_a_damaged_cluster_complete_each_other() {
+    fragile_vault
+    potluck backup f
+    potluck copy copy
+    printf 'spoiled!' | dd of="$(find copy/blocks -size +1M)" bs=1 seek=1000000 conv=notrunc
+    spoil 2 300000
+    ends 6 potluck check --read-data
+    answers 9
+    ends 6 potluck copy copy --verify
+    potluck copy copy
+    potluck dump latest "$here/f/photo" | cmp - f/photo
+}
+
 case_a_large_file_that_is_partly_lost_does_not_end_an_archive() {
     fragile_vault
     head -c 17M /dev/urandom >f/film

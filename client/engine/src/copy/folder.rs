@@ -221,7 +221,7 @@ impl CopyFolder {
     }
 
     /// Stores what is left of a lost stripe: verified `blocks`, each with its offset in the data. The rest stays as an
-    /// earlier file has it, or else is zeros.
+    /// earlier file has it, or else is zeros. If both together are the whole stripe, it is stored as such.
     pub(crate) fn store_partial(&self, header: &SignedHeader, blocks: &[(u64, Bytes)]) -> Result<(), CopyError> {
         let file = self.file_of(&header.id());
         let mut data = match fs::read(&file) {
@@ -233,6 +233,9 @@ impl CopyFolder {
         data.resize(header.scheme.k() * header.shard_len as usize, 0);
         for (offset, block) in blocks {
             data[*offset as usize..][..block.len()].copy_from_slice(block);
+        }
+        if Self::is_sound(header, &data) {
+            return self.store(header, &[data.into()]);
         }
         make(&file.with_file_name(""))?;
         durable::publish(&self.partial_mark(&header.id()), &[]).map_err(CopyError::at(&self.path))?;
