@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt};
 use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::id::StripeId;
@@ -133,13 +134,12 @@ impl Reader {
     }
 
     /// Whether the nodes lack shards for some part of these files, or that cannot be determined. It reads no contents,
-    /// so it misses damage that no node has found yet.
+    /// so it misses damage that no node has found yet. It fetches the chunk lists of all files at once.
     pub(crate) async fn may_have_lost(&self, files: Vec<Entry>) -> bool {
-        let mut stripes = BTreeSet::new();
-        for file in files {
-            let Ok(more) = self.open(file).stripes().await else { return true };
-            stripes.extend(more);
-        }
+        let files = Vec::from_iter(files.into_iter().map(|file| self.open(file)));
+        let lookups = Vec::from_iter(files.iter().map(FileReader::stripes));
+        let Ok(stripes) = try_join_all(lookups).boxed().await else { return true };
+        let stripes = BTreeSet::from_iter(stripes.into_iter().flatten());
         !stripes.is_empty() && self.shared.fetcher.lacks_any(&Vec::from_iter(stripes)).await
     }
 
