@@ -38,8 +38,8 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
 pub struct FsckArgs {
     /// The node's data folder, or the store folder inside it
     path: PathBuf,
-    /// Drop damaged shards so that other nodes rebuild them, rewrite the file that names the store, and remove the
-    /// index, which the next start rebuilds. No readable data is removed
+    /// Mark damaged shards as missing so that other nodes rebuild them, rewrite the file that names the store, and
+    /// remove the index, which the next start rebuilds. No readable data is removed
     #[arg(long)]
     repair: bool,
     /// Create a new, empty store for a node that has lost its disk for good. A node creates a store by itself only on

@@ -77,7 +77,9 @@ fn stalled(status: &wire::StatusReply) -> String {
     let minutes = STALL.as_secs() / 60;
     match (status.shards, reached) {
         (_, 0) => "This node reaches no other node: is its network up? Leaving resumes when it is.".into(),
-        (0, _) => "Too few other nodes have confirmed the departure yet. Keep the node running.".into(),
+        (0, _) => "Too few other nodes have confirmed the departure yet, or damaged shards here hold what is left of \
+                   some files: then the node's log says so. Keep the node running."
+            .into(),
         (shards, _) => format!(
             "Nothing has moved for {minutes} min: {shards} shards still need a place. {reached} other nodes are reachable; \
              they may be full, away, or too few to hold each shard of a stripe on a node of its own. {CANCEL}"

@@ -240,7 +240,8 @@ fn meaning(report: &Report) -> Vec<String> {
         line(
             counts.dead,
             ("damaged record does not", "damaged records do not"),
-            "count any more: nothing is lost, and compaction frees the space.",
+            "count any more. The intact blocks of a damaged shard are kept until repair has replaced it, and \
+             compaction frees the rest.",
         ),
     ];
     lines.into_iter().flatten().collect()

@@ -42,7 +42,8 @@ const LATE_FACTOR: u32 = 3;
 /// No request is late while it keeps this many bytes per second. A busy processor must not look like a failing node.
 const BRISK_RATE: f64 = 4e6;
 
-/// Added to a node's delay, so that it is asked only if the others are too few. A relay uses a third member's line.
+/// Added to a node's delay, so that it is asked only if the others are too few. A damaged shard may lack the wanted
+/// blocks, and a relay uses a third member's line.
 const DAMAGED_PENALTY: Duration = Duration::from_secs(300);
 const RELAYED_PENALTY: Duration = Duration::from_secs(600);
 const STALLED_PENALTY: Duration = Duration::from_secs(1200);
