@@ -54,6 +54,8 @@ impl PartSource<'_> {
             match &piece.entry {
                 _ if local.metadata.is_file() && group.is_reader_trace(&piece.key, local.metadata.len()) => {
                     is_whole &= !is_needed;
+                    // A power cut can leave an empty journal too.
+                    is_obsolete |= is_needed && self.is_obsolete(&piece.key, piece.entry.as_ref(), &local).await?;
                 }
                 Some(entry) if trusts_times && local.looks_like(entry) => {}
                 Some(entry) if local.equals(reader, entry).await? => reporter.report(Event::Advanced(entry.size)),
