@@ -67,7 +67,9 @@ case_what_only_another_computer_had_stays_until_it_is_named() {
     mkdir -p f/films/.git
     head -c 100k /dev/urandom >f/films/download
     echo both | tee f/films/notes >f/films/.git/config
+    touch f/films/{empty,blank}
     potluck backup f
+    mv f/films/blank f/films/marker
     mv f/films/download f/films/renamed
     echo edited >f/films/notes
     echo only >f/films/.git/HEAD
@@ -75,17 +77,17 @@ case_what_only_another_computer_had_stays_until_it_is_named() {
     films() { potluck ls -R --snapshot latest "$here/f/films" | sed -n 's|.*/films/\(.*[^/]\)$|\1|p' | xargs; }
 
     ends 0 potluck forget --erase f/films
-    says 'backups of laptop keep 3 files'
+    says 'backups of laptop keep 4 files'
     says 'again with --host laptop'
     never_says 'No backup has|No other file'
-    same "$(films)" '.git/HEAD .git/config notes'
+    same "$(films)" '.git/HEAD .git/config marker notes'
     potluck check --read-data
     ends 3 potluck forget --erase f/films
     says 'nothing was erased.*--host laptop'
 
     # The laptop's next backup stores its file again. The page offers only the laptop, and says what that takes.
     potluck backup f --home laptop --host laptop
-    same "$(films)" '.git/HEAD .git/config notes renamed'
+    same "$(films)" '.git/HEAD .git/config empty marker notes renamed'
     key=$(printf %s "${here#/}/f/films/" | od -An -tx1 | tr -d ' \n')
     ends 130 env POTLUCK_FOR_PAGE=2 potluck --json agent errand <<<"{\"do\":\"erase\",\"key\":\"$key\"}"
     says 'Only laptop.*this computer never had'

@@ -50,6 +50,9 @@ impl<'a> Erasing<'a> {
     pub(crate) fn name_kept_files(&self) -> impl Iterator<Item = String> {
         self.preview.kept_files.iter().map(|(host, files)| {
             let host = human::name(host.as_bytes());
+            if *files == 0 {
+                return format!("The backups of {host} keep that path, with no files in it.");
+            }
             let files = human::count(*files, "file");
             format!("The backups of {host} keep {files} at that path, which this computer has not had in that form.")
         })

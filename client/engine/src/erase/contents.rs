@@ -11,7 +11,7 @@ use potluck_proto::id::Digest;
 use super::rewriting::Target;
 use crate::file_group::FileGroup;
 use crate::session::{Reader, Session, SessionError};
-use crate::vault::entry::Kind;
+use crate::vault::entry::{Entry, Kind};
 
 /// Most contents that are remembered, in some 70 MB of memory. Further ones stay in other computers' snapshots.
 pub(super) const CONTENTS_LIMIT: usize = 1_000_000;
@@ -29,12 +29,17 @@ pub(super) struct Division {
     pub(super) kept: u64,
 }
 
+/// What two files have in common if they count as the same. An empty file has only its name to lose, so that counts.
+fn fingerprint(session: &Session, key: &[u8], entry: &Entry) -> Digest {
+    if entry.size == 0 { Digest(*blake3::hash(key).as_bytes()) } else { session.content_id(entry) }
+}
+
 impl ErasedContents {
     pub(super) async fn add(&mut self, session: &Session, target: &Target, tree: &Reader) -> Result<(), SessionError> {
         target
-            .each_entry(tree, |_, entry| {
+            .each_entry(tree, |key, entry| {
                 if entry.kind != Kind::Dir && self.0.len() < CONTENTS_LIMIT {
-                    self.0.insert(session.content_id(entry));
+                    self.0.insert(fingerprint(session, key, entry));
                 }
             })
             .await
@@ -54,7 +59,7 @@ impl ErasedContents {
                 if entry.kind == Kind::Dir {
                     return;
                 }
-                if self.0.contains(&session.content_id(entry)) {
+                if self.0.contains(&fingerprint(session, key, entry)) {
                     shared.push((key.clone(), entry.size));
                 } else {
                     division.kept += 1;
