@@ -93,6 +93,23 @@ case_leaving_uploads_what_a_mount_has_left_or_refuses() {
     arrived one
 }
 
+case_leaving_is_refused_if_the_uploaded_changes_need_the_node() {
+    mountable
+    crash m one
+    umount --lazy m
+    # The vault has one shard a stripe so far, and the upload makes two.
+    potluck node join "$(potluck node invite --data node1 --zone z2)" --data node2 --listen "$loopback:4812" \
+        --http off --capacity 5GB
+    start 2
+    eventually sees 1 2
+    eventually sees 2 2
+    potluck node leave --dry-run --data node2
+    ends 5 potluck leave --yes --data node2
+    arrived one
+    ends 0 potluck node status --data node2
+    never_says leaving
+}
+
 case_ctrl_c_uploads_and_a_second_one_keeps_the_rest() {
     mountable
     slowly m one --json

@@ -45,11 +45,11 @@ pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCod
 #[cfg(feature = "embedded")]
 pub(super) mod leaving {
     use super::Context;
-    use crate::operations::leave::StagedChanges;
+    use crate::operations::leave::{MountOutcome, StagedChanges};
     use crate::session::VaultFolder;
 
-    pub(crate) async fn settle(_: &Context<'_>, _: &VaultFolder, _: StagedChanges) -> anyhow::Result<()> {
-        Ok(())
+    pub(crate) async fn settle(_: &Context<'_>, _: &VaultFolder, _: StagedChanges) -> anyhow::Result<MountOutcome> {
+        Ok(MountOutcome::NothingUploaded)
     }
 }
 

@@ -43,6 +43,13 @@ pub(crate) enum StagedChanges {
     Discard,
 }
 
+/// What it took to settle a vault's mounts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MountOutcome {
+    NothingUploaded,
+    Uploaded,
+}
+
 /// The outcome of a leave.
 #[derive(Serialize)]
 pub(crate) struct Left {
@@ -136,7 +143,7 @@ impl CheckedLeave<'_> {
         self,
         ending: Option<Session>,
         delete: impl AsyncFnOnce(Session) -> Result<ExitCode, E>,
-        settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<(), E>,
+        settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
         ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<Left, E> {
@@ -145,7 +152,14 @@ impl CheckedLeave<'_> {
         let mut nightlies = Vec::new();
         for vault in vaults {
             let is_ended = ended_vault.as_ref() == Some(vault);
-            settle_mounts(vault, if is_ended { StagedChanges::Discard } else { StagedChanges::Upload }).await?;
+            let changes = if is_ended { StagedChanges::Discard } else { StagedChanges::Upload };
+            // The new stripes may be wider than all that the checks have seen, and need this node.
+            if settle_mounts(vault, changes).await? == MountOutcome::Uploaded
+                && self.empties
+                && let Some(obstacle) = about.as_ref().and_then(|about| self.leave.obstacle(about))
+            {
+                return Err(MachineError::CannotLeave(obstacle).into());
+            }
             // Deleting a vault revokes all its devices.
             let nightly = Nightly::of(vault)?;
             let needs_one = !is_ended

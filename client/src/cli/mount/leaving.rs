@@ -7,11 +7,15 @@ use super::flush::upload;
 use crate::cli::context::Context;
 use crate::human;
 use crate::mount::{Place, Request};
-use crate::operations::leave::StagedChanges;
+use crate::operations::leave::{MountOutcome, StagedChanges};
 use crate::session::VaultFolder;
 
 /// Succeeds only if the vault has no writable mount, and the cluster has all changes that are to be kept.
-pub(crate) async fn settle(context: &Context<'_>, vault: &VaultFolder, changes: StagedChanges) -> anyhow::Result<()> {
+pub(crate) async fn settle(
+    context: &Context<'_>,
+    vault: &VaultFolder,
+    changes: StagedChanges,
+) -> anyhow::Result<MountOutcome> {
     let places = Place::all(vault)?;
     for place in &places {
         // Programs could go on writing there after the upload.
@@ -41,10 +45,9 @@ pub(crate) async fn settle(context: &Context<'_>, vault: &VaultFolder, changes: 
         Ok(())
     };
     let settled = Box::pin(settled).await;
-    if let Some(session) = session {
-        session.close().await;
-    }
-    settled
+    let Some(session) = session else { return settled.map(|()| MountOutcome::NothingUploaded) };
+    session.close().await;
+    settled.map(|()| MountOutcome::Uploaded)
 }
 
 fn not_uploaded(place: &Place) -> Message {
