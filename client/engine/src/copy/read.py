@@ -25,6 +25,7 @@ import getpass
 import io
 import os
 import re
+import signal
 import stat
 import struct
 import sys
@@ -34,7 +35,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, redirect_stderr, suppress
 from functools import cache, lru_cache
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple, TextIO
 
 if sys.platform == "darwin":
     import fcntl
@@ -80,8 +81,16 @@ def shown(name: bytes | str) -> str:
     return "".join(letter if letter.isprintable() else ascii(letter)[1:-1] for letter in text)
 
 
+def discard(stream: TextIO) -> None:
+    """Ends the output to a pipe whose reader is gone."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+
 def say(text: str) -> None:
-    print(f"read.py: {shown(text)}", file=sys.stderr)
+    try:
+        print(f"read.py: {shown(text)}", file=sys.stderr)
+    except BrokenPipeError:
+        discard(sys.stderr)
 
 
 @contextmanager
@@ -981,8 +990,14 @@ def main() -> int:
         run(parser.parse_args())
         sys.stdout.flush()
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except (KeyboardInterrupt, EOFError):
+        discard(sys.stdout)
+    except KeyboardInterrupt:
+        # A shell goes on with its script unless the program dies by the signal.
+        if os.name == "posix":
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            os.kill(os.getpid(), signal.SIGINT)
+        return 130
+    except EOFError:
         return 130
     except (Unreadable, OSError, ValueError) as error:
         say(str(error))
