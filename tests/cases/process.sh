@@ -46,6 +46,9 @@ case_a_closed_pipe_changes_neither_the_work_nor_the_code() {
     same "$(potluck snapshots --json | wc -l)" 3
     same "$(potluck run -q profile.toml 2>&1 | xargs)" '1 2'
 
+    unread stderr potluck put - dump --stdin-command 'echo dumping >&2 && echo rows'
+    same "$(potluck cat dump)" rows
+
     head -c 1M /dev/urandom >f/large
     potluck backup f
     rm f/large
@@ -84,6 +87,48 @@ case_a_job_cleans_up_and_dies_by_its_signal() {
     wait $!
     same "$(<ended)" SIGHUP
     ls after
+}
+
+case_a_job_that_is_blocked_dies_too_and_leaves_no_temporary_file() {
+    needs python3
+    vault
+    # A file of this size is fetched while it is packed.
+    head -c 17M /dev/urandom >f/film
+    rm f/a
+    potluck backup f
+    mkdir out
+    ending potluck dump latest "$here/f" --target out/f.tar --limit-download 50kB >ended &
+    eventually eval 'ls -A out | grep .'
+    # The case also passes without this pause, but the signal may then come before the packing blocks.
+    sleep 1
+    kill "$(<pid)"
+    wait $!
+    same "$(<ended)" SIGTERM
+    silent ls -A out
+}
+
+case_after_finds_no_file_open_when_a_slow_upload_is_cut_off() {
+    needs python3
+    vault
+    head -c 100M /dev/urandom >f/film
+    profile "limit-upload = '50kB'" "after = 'ls -l /proc/\$PPID/fd >open'"
+    echo "stop-timeout = '1s'" >>profile.toml
+    ending potluck run profile.toml >ended &
+    eventually eval 'ls -l "/proc/$(<pid)/fd" | grep f/film'
+    kill "$(<pid)"
+    wait $!
+    same "$(<ended)" SIGTERM
+    # Otherwise it could not unmount the snapshot that `before` has made.
+    ends 1 grep "$here/f" open
+}
+
+case_ctrl_c_at_a_passphrase_prompt_stops_the_script() {
+    needs python3
+    vault
+    echo 'correct horse' >secret
+    potluck vault passphrase --new-passphrase-file secret
+    ends 130 python3 "$cases/terminal.py" Passphrase $'\003' -- bash -c 'potluck put f/a a; rm f/a; :'
+    ls f/a
 }
 
 case_an_ignored_signal_stays_ignored_and_a_service_stops_cleanly() {

@@ -5,7 +5,9 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-pub(crate) use self::system::{Listener, caught, is_hung_up, raise, run_with_lasting_output};
+pub(crate) use self::system::{
+    Listener, caught, forward_ctrl_c, is_hung_up, raise, run_with_lasting_output, spawn_with_lasting_errors,
+};
 #[cfg(unix)]
 use self::unix as system;
 #[cfg(windows)]

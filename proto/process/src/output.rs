@@ -4,7 +4,7 @@
 //! that has hung up. A command that only prints may ask [`is_closed`], and stop early.
 
 use std::io::{self, ErrorKind, Write};
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::os;
@@ -47,6 +47,15 @@ pub fn is_closed_pipe(error: &io::Error) -> bool {
 /// It cannot be started.
 pub fn run(command: Command) -> io::Result<ExitStatus> {
     os::run_with_lasting_output(command)
+}
+
+/// Starts a user's command whose output this process reads. Its standard error is shared as in [`run`].
+///
+/// # Errors
+/// It cannot be started.
+pub fn spawn_piped(mut command: Command) -> io::Result<Child> {
+    command.stdout(Stdio::piped());
+    os::spawn_with_lasting_errors(command)
 }
 
 /// Replaces the standard macro, which panics if standard error is closed. There is nobody to tell of such a failure.

@@ -48,6 +48,17 @@ impl StopSignals {
     }
 }
 
+/// Runs a prompt that reads the terminal in raw mode, where Ctrl-C is only a key and no signal.
+///
+/// If it fails with [`io::ErrorKind::Interrupted`], the whole foreground job gets SIGINT, as it would from the
+/// terminal. A shell goes on with its script unless it gets that signal too.
+///
+/// # Errors
+/// Those of the prompt.
+pub fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    os::forward_ctrl_c(prompt)
+}
+
 /// How a command has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandEnd {

@@ -50,6 +50,12 @@ impl TempFile {
         Ok(Self { file, name: TempName { path, is_kept: false, folder } })
     }
 
+    /// Its temporary name, which may be valid only in this process.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.name.path
+    }
+
     /// Takes over a file that an earlier run has `left`. It is kept on drop.
     pub(super) fn adopt(left: &Path, place: &Path) -> io::Result<Self> {
         let (path, folder) = files::short_way(own_path(place))?;

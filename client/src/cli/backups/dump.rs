@@ -17,6 +17,7 @@ use crate::cli::failure::Usage;
 use crate::cli::files::restored::{conclude, explain, report_displaced};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
+use crate::cli::terminal::interruption::remove_when_overdue;
 use crate::session::home::expanded;
 use crate::tasks::TaskError;
 use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
@@ -102,7 +103,10 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
         None => None,
     };
     let to: Box<dyn Write + Send> = match (&temporary, &dump.target) {
-        (Some((temporary, _)), _) => Box::new(temporary.file.try_clone()?),
+        (Some((temporary, _)), _) => {
+            remove_when_overdue(temporary.path());
+            Box::new(temporary.file.try_clone()?)
+        }
         (None, Some(place)) => Box::new(fs::OpenOptions::new().write(true).open(place).with_context(|| cannot(place))?),
         (None, None) => Box::new(io::stdout()),
     };

@@ -2,9 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::process::{Child, Stdio};
+use std::process::Child;
 
 use clap::Args;
+use potluck_process::output::spawn_piped;
 
 use crate::cli::os;
 
@@ -21,7 +22,7 @@ pub(crate) struct Piped {
 impl Piped {
     /// Starts the command, if there is one.
     pub(crate) fn open(&self) -> io::Result<Box<dyn Read + Send>> {
-        let start = |command| os::shell(command).stdout(Stdio::piped()).spawn();
+        let start = |command| spawn_piped(os::shell(command));
         let mut writer = self.stdin_command.as_deref().map(start).transpose()?;
         let end = match writer.as_mut().and_then(|writer| writer.stdout.take()) {
             Some(output) => os::unbuffered(output)?,

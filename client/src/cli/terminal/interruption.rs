@@ -1,7 +1,9 @@
 //! How a command stops at a signal. `main` then lets the process die by that signal.
 
 use std::future::poll_fn;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,6 +20,9 @@ const DEBOUNCE: Duration = Duration::from_millis(250);
 
 /// How long a command that only has to drop its work may take to end.
 const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
+
+/// A file that is removed before an overdue command dies, as that runs no destructors.
+static TEMPORARY_FILE: OnceLock<PathBuf> = OnceLock::new();
 
 /// Returns at a terminating signal, and at once from then on. So a signal between two steps stops the second.
 ///
@@ -75,6 +80,11 @@ pub(crate) fn report(screen: &Screen, remains: &str) -> ExitCode {
     ExitCode::Interrupted
 }
 
+/// Names the one temporary file of a command that blocks its thread while it writes that.
+pub(crate) fn remove_when_overdue(path: &Path) {
+    TEMPORARY_FILE.get_or_init(|| path.into());
+}
+
 /// Ends the process soon after a signal even if the command's thread is blocked, as by a pager or a hung disk.
 ///
 /// The command may go on working for `grace` before it cleans up.
@@ -86,6 +96,11 @@ pub(crate) fn die_when_overdue(grace: Duration) {
             std::thread::sleep(POLL);
             if let Some(signal) = StopSignal::caught() {
                 std::thread::sleep(grace.saturating_add(CLEANUP_DEADLINE));
+                if let Some(path) = TEMPORARY_FILE.get() {
+                    // Its disk may be the one that hangs.
+                    let _ = std::thread::Builder::new().spawn(move || std::fs::remove_file(path));
+                    std::thread::sleep(POLL);
+                }
                 signal.die();
             }
         }

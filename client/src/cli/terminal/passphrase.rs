@@ -3,9 +3,10 @@
 
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
-use std::process::Stdio;
 
 use anyhow::{Context, bail};
+use potluck_process::output::spawn_piped;
+use potluck_process::signals::forward_ctrl_c;
 use potluck_proto::text::{Text, TextError, excerpt};
 use zeroize::Zeroizing;
 
@@ -137,12 +138,11 @@ fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<Strin
     }
     // This reads from the terminal itself, because standard input may be a file to store.
     let prompt = prompt.to_owned();
-    super::prompt::typed(|| rpassword::prompt_password(prompt))?.map(Zeroizing::new).map_err(|error| {
-        match error.kind() {
-            // A command that catches signals survives Ctrl-C at the prompt.
-            std::io::ErrorKind::Interrupted => Interrupted.into(),
-            _ => missing(other_ways),
-        }
+    let answer = super::prompt::typed(|| forward_ctrl_c(|| rpassword::prompt_password(prompt)))?;
+    answer.map(Zeroizing::new).map_err(|error| match error.kind() {
+        // A command that catches signals survives Ctrl-C at the prompt.
+        std::io::ErrorKind::Interrupted => Interrupted.into(),
+        _ => missing(other_ways),
     })
 }
 
@@ -153,7 +153,7 @@ fn missing(other_ways: &str) -> anyhow::Error {
 
 fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
     let failed = || format!("the passphrase command \"{}\" failed", excerpt(command));
-    let mut child = crate::os::shell(command).stdout(Stdio::piped()).spawn().with_context(failed)?;
+    let mut child = spawn_piped(crate::os::shell(command)).with_context(failed)?;
     let output = child.stdout.take().context("the passphrase command has no output")?;
     let line = first_line(output);
     let status = child.wait().with_context(failed)?;

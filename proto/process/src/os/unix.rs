@@ -3,5 +3,5 @@
 mod signals;
 mod streams;
 
-pub(crate) use self::signals::{Listener, caught, raise};
-pub(crate) use self::streams::{is_hung_up, run_with_lasting_output};
+pub(crate) use self::signals::{Listener, caught, forward_ctrl_c, raise};
+pub(crate) use self::streams::{is_hung_up, run_with_lasting_output, spawn_with_lasting_errors};

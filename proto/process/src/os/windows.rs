@@ -1,7 +1,7 @@
 //! Windows. Ctrl-C counts as SIGINT, and all other requests to stop as SIGTERM.
 
 use std::io;
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::OnceLock;
 
 use potluck_proto::os::Termination;
@@ -45,6 +45,11 @@ pub(crate) fn caught() -> Option<SignalNumber> {
     CAUGHT.get().copied()
 }
 
+/// The prompt itself sends Ctrl-C to all processes of the console.
+pub(crate) fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    prompt()
+}
+
 pub(crate) fn raise(_: SignalNumber) -> ! {
     std::process::exit(INTERRUPTED)
 }
@@ -56,4 +61,8 @@ pub(crate) fn is_hung_up<T>(_: &T) -> bool {
 /// A write to a closed pipe kills no process here.
 pub(crate) fn run_with_lasting_output(mut command: Command) -> io::Result<ExitStatus> {
     command.status()
+}
+
+pub(crate) fn spawn_with_lasting_errors(mut command: Command) -> io::Result<Child> {
+    command.spawn()
 }

@@ -62,7 +62,28 @@ impl Listener {
 }
 
 pub(crate) fn caught() -> Option<SignalNumber> {
-    Some(CAUGHT.load(Ordering::SeqCst)).filter(|number| *number != 0)
+    let number = CAUGHT.load(Ordering::SeqCst);
+    (number != 0).then_some(number)
+}
+
+pub(crate) fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let mut interrupt = MaybeUninit::<libc::sigset_t>::zeroed();
+    let mut old_mask = MaybeUninit::<libc::sigset_t>::zeroed();
+    // The signal that the prompt raises on this thread must not end the process before the others have theirs.
+    // SAFETY: both pointers are valid for a set, and `sigemptyset` initializes the one that is read.
+    unsafe {
+        libc::sigemptyset(interrupt.as_mut_ptr());
+        libc::sigaddset(interrupt.as_mut_ptr(), SIGINT);
+        libc::pthread_sigmask(libc::SIG_BLOCK, interrupt.as_ptr(), old_mask.as_mut_ptr());
+    }
+    let answer = prompt();
+    if answer.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
+        // SAFETY: it takes only numbers. 0 is this process group, which is in the foreground as it has read the key.
+        unsafe { libc::kill(0, SIGINT) };
+    }
+    // SAFETY: the call above has filled the set in.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, old_mask.as_ptr(), std::ptr::null_mut()) };
+    answer
 }
 
 pub(crate) fn raise(number: SignalNumber) -> ! {

@@ -45,6 +45,11 @@ fn lasting(stream: &impl AsFd, relays: &mut Vec<Child>) -> io::Result<OwnedFd> {
     Ok(writer.into())
 }
 
+pub(crate) fn spawn_with_lasting_errors(mut command: Command) -> io::Result<Child> {
+    // The relay ends with the child, and nothing needs to wait for it.
+    command.stderr(lasting(&io::stderr(), &mut Vec::new())?).spawn()
+}
+
 pub(crate) fn run_with_lasting_output(mut command: Command) -> io::Result<ExitStatus> {
     let mut relays = Vec::new();
     let out = lasting(&io::stdout(), &mut relays)?;
