@@ -112,6 +112,16 @@ pub(super) fn groups(files: &FileSet) -> BTreeMap<&str, GroupState> {
     groups
 }
 
+/// The same files, with each group as one file at its root.
+pub(super) fn with_groups_packed(files: &FileSet) -> FileSet {
+    let mut packed = files.clone();
+    packed.retain(|path, _| group_root(path).is_none());
+    for (root, state) in groups(files) {
+        packed.insert(root.into(), format!("{state:?}").into());
+    }
+    packed
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

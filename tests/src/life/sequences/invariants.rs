@@ -7,7 +7,7 @@ use std::fs;
 use bytes::Bytes;
 
 use super::SequenceLife;
-use super::contents::{FileSet, GroupState, group_root, groups, is_trace, is_within, read_folder};
+use super::contents::{FileSet, GroupState, group_root, groups, is_trace, is_within, read_folder, with_groups_packed};
 use super::mounts::{self, VaultFiles};
 
 /// The beginnings of the names of the folders that stand for the member's disks.
@@ -180,27 +180,29 @@ impl SequenceLife {
     }
 }
 
-/// The files that one side has only renamed and the other has edited, and whose new names silently lack the edit.
+/// The files and groups that one side has only renamed and the other has edited, and whose new names silently lack the
+/// edit.
 fn edits_left_behind(
     merge: &ObservedMerge<'_>,
     renaming: &FileSet,
     editing: &FileSet,
     merged: &VaultFiles,
 ) -> Vec<String> {
+    let [base, renaming, editing, readable] = [merge.base, renaming, editing, &merged.readable].map(with_groups_packed);
+    let is_lost = |name: &str| merged.lost.iter().any(|lost| group_root(lost).unwrap_or(lost) == name);
     let mut left = Vec::new();
-    for (path, old) in merge.base {
+    for (path, old) in &base {
         let Some(edit) = editing.get(path).filter(|edit| *edit != old) else { continue };
-        let is_new_name = |name: &&String| !merge.base.contains_key(*name) && renaming[*name] == old;
+        let is_new_name = |name: &&String| !base.contains_key(*name) && renaming[*name] == old;
         let names = Vec::from_iter(renaming.keys().filter(is_new_name));
-        if renaming.contains_key(path) || names.is_empty() || group_root(path).is_some() {
+        if renaming.contains_key(path) || names.is_empty() {
             continue;
         }
-        let has_followed =
-            names.iter().any(|name| merged.readable.get(*name) == Some(edit) || merged.lost.contains(*name));
+        let has_followed = names.iter().any(|name| readable.get(*name) == Some(edit) || is_lost(name));
         let is_reported =
             merge.reported.iter().any(|told| is_within(path, told) || names.iter().any(|name| is_within(name, told)));
         let has_copy =
-            merged.readable.iter().any(|(name, bytes)| name.contains(" (conflict ") && (bytes == edit || bytes == old));
+            readable.iter().any(|(name, bytes)| name.contains(" (conflict ") && (bytes == edit || bytes == old));
         if !has_followed && !is_reported && !has_copy {
             left.push(format!("{path}, now {names:?}"));
         }
