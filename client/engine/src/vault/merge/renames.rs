@@ -30,10 +30,15 @@ enum Likeness<C> {
     FileName(Bytes),
 }
 
+fn group_root(key: &Bytes) -> Bytes {
+    FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone())
+}
+
 impl<C: Copy + Ord> Likeness<C> {
     /// The strongest evidence comes first.
     fn all_of(key: &Bytes, contents: C) -> [Self; 3] {
-        let name = key.slice_ref(path::name(key));
+        // A repository shares most of its files with its copies, so a member's name includes the repository's.
+        let name = key.slice(path::parent(&group_root(key)).len()..);
         [Self::Both(contents, name.clone()), Self::Contents(contents), Self::FileName(name)]
     }
 }
@@ -55,17 +60,16 @@ impl<C: Copy + Ord> RenameSearch<C> {
 
     /// One conflict for each edited file or file group that has a new name.
     pub(crate) fn into_conflicts(self) -> Vec<Conflict> {
-        let root = |key: &Bytes| FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone());
         let mut renamed = BTreeMap::new();
         for (old, contents) in &self.edited {
             let found = Likeness::all_of(old, *contents).into_iter().find_map(|it| self.added.get(&it)?.as_ref());
             let Some(new) = found else { continue };
             // Only a repository is named by its root here. A file may merely be called like a journal.
-            let is_repository = root(old).ends_with(b"/") && root(new).ends_with(b"/");
+            let is_repository = group_root(old).ends_with(b"/") && group_root(new).ends_with(b"/");
             if !is_repository {
                 renamed.insert(old.clone(), new.clone());
-            } else if root(old) != root(new) {
-                renamed.entry(root(old)).or_insert_with(|| root(new));
+            } else if group_root(old) != group_root(new) {
+                renamed.entry(group_root(old)).or_insert_with(|| group_root(new));
             }
         }
         renamed.into_iter().map(|(copy, path)| Conflict { path, copy }).collect()
@@ -117,4 +121,17 @@ pub(super) async fn conflicts<S: NodeStore>(
         conflicts.extend(search.into_conflicts());
     }
     Ok(conflicts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renamed_repository_is_not_taken_for_its_copy() {
+        let mut search = RenameSearch::new(vec![("old/.git/refs/main".into(), 1)]);
+        search.offer(&"new/.git (newer)/refs/main".into(), 1);
+        search.offer(&"new/.git/refs/main".into(), 1);
+        assert_eq!(search.into_conflicts(), [Conflict { path: "new/.git/".into(), copy: "old/.git/".into() }]);
+    }
 }
