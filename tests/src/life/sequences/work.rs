@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-use super::contents::{FileChange, FileSet, group_root, groups, is_within, read_folder};
+use super::contents::{FileChange, FileSet, group_root, groups, is_trace, is_within, read_folder};
 use super::invariants::{ObservedMerge, STICK};
 use super::mounts::{self, Connectivity, VaultFiles};
 use super::programs::{Program, WORK, project_of};
@@ -25,6 +25,9 @@ const LOCAL_PARENT: &str = "Papers";
 /// A mount deduplicates only uploads of 1 MiB or more. Most of a film is padding, which costs little to transfer.
 const FILM_SIZE: usize = 1 << 20;
 const FILM_NOISE: usize = 20_000;
+
+/// Fewer rewritten files are no mass rewrite. Git's objects do not count.
+const MASS_REWRITE_FILES: usize = 10;
 
 /// The time in which one computer has no network. Its mount keeps its changes in the staging.
 pub(super) struct OfflinePeriod {
@@ -215,20 +218,23 @@ impl SequenceLife {
         self.undelete(since_ms, deleted).await
     }
 
-    /// A mass rewrite is reverted without a flag, and the member's own work only with one.
+    /// A mass rewrite is reverted without a flag, and a smaller change only with one.
     pub(super) async fn change_and_revert(&mut self) -> anyhow::Result<()> {
         self.ensure_live_files().await?;
         let before = self.live_files();
         let since_ms = self.mark_time().await;
-        // Lost files stay as they are, so the others may be too few for a mass rewrite.
+        let mut is_mass_rewrite = false;
         if before.lost.is_empty() && self.rng.random() {
             self.ravage_live_files(Attack::Scramble).await?;
-            self.run_undelete(since_ms, &[], before.readable).await
+            let counted =
+                before.readable.iter().filter(|(path, bytes)| !is_trace(path, bytes) && !path.contains("/objects/"));
+            is_mass_rewrite = counted.count() >= MASS_REWRITE_FILES;
         } else {
             let programs = Program::draw(&mut self.rng);
             self.run_online(&self.online_device(), &programs).await?;
-            self.run_undelete(since_ms, &["--revert"], before.readable).await
         }
+        let flags: &[&str] = if is_mass_rewrite { &[] } else { &["--revert"] };
+        self.run_undelete(since_ms, flags, before.readable).await
     }
 
     pub(super) async fn ravage_live_files(&mut self, attack: Attack) -> anyhow::Result<()> {
