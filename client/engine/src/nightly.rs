@@ -1,7 +1,7 @@
 //! The nightly run: what it is to do, when it is due, and what it has done.
 //!
 //! `schedule` says when a run begins, `profile` what it is to do, and `plan` which steps are due. The front end carries
-//! those out, and `report` writes the outcomes down. Layout of the files: FORMAT.md, "The agent".
+//! those out, and `report` writes the outcomes down. Layout of the files: LOCAL-STATE.md, "The agent".
 
 mod cause;
 mod files;

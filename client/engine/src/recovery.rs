@@ -2,7 +2,8 @@
 //!
 //! A [`Recovery`] is a plan and its progress, in a file of the vault's folder. While one is pending, the nightly run
 //! carries it on, and makes no backup. It ends by comparing this computer with the backup. What is missing then is a
-//! gap, which each nightly run tries to fill. It overwrites nothing of the member's. Layout: FORMAT.md, "Recovery".
+//! gap, which each nightly run tries to fill. It overwrites nothing of the member's.
+//! Layout: LOCAL-STATE.md, "Recovery".
 
 mod absent_disks;
 mod attempt;

@@ -1,4 +1,4 @@
-//! The private files through which commands and the running agent talk. Layout: FORMAT.md, "The agent".
+//! The private files through which commands and the running agent talk. Layout: LOCAL-STATE.md, "The agent".
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};

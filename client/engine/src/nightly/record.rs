@@ -1,7 +1,7 @@
 //! How the backups of a scheduled profile have gone, for the status of its vault.
 //!
 //! A run that fails leaves nothing in the vault, so the record lies in the folder of the device that backs up. Layout:
-//! FORMAT.md, "Record of a profile".
+//! LOCAL-STATE.md, "Record of a profile".
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Remembers which files a recovery has found on this computer, so that the member may edit or delete them afterwards.
 //!
 //! Without the ledger a recovery only does more: it reads files again, and brings deleted ones back.
-//! Layout: FORMAT.md, "Recovery".
+//! Layout: LOCAL-STATE.md, "Recovery".
 
 use std::collections::HashMap;
 use std::io;

@@ -2,7 +2,7 @@
 //!
 //! A stored chunk opens only as a whole. A page opens alone, so a read of 4 KiB does not pay for 2 MiB. The key follows
 //! from the plaintext's hash, so a page with a good tag belongs to that plaintext. Pages never leave the machine.
-//! Layout: FORMAT.md, "Disk cache".
+//! Layout: LOCAL-STATE.md, "Disk cache".
 
 use std::ops::Range;
 

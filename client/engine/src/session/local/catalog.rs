@@ -2,7 +2,7 @@
 //!
 //! It is one SQLite database, which all processes of the machine share. It stays a cache. Each record is encrypted and
 //! authenticated, and states a fact that never changes. So a lost, stale or damaged record is a miss, and costs time
-//! or a second upload. No failure of the catalog fails a job. Layout: FORMAT.md, "Catalog".
+//! or a second upload. No failure of the catalog fails a job. Layout: LOCAL-STATE.md, "Catalog".
 
 pub(in crate::session) mod chunks;
 pub(in crate::session) mod fault;

@@ -1,4 +1,4 @@
-//! What a member has told one computer to stop warning about. Layout: FORMAT.md, "Choices".
+//! What a member has told one computer to stop warning about. Layout: LOCAL-STATE.md, "Choices".
 //!
 //! The file stays on the computer, so a stolen device cannot silence the others. Losing it only brings warnings back.
 

@@ -1,4 +1,4 @@
-//! An encrypted cache of small pictures, by the content that each shows. Layout: FORMAT.md, "The agent".
+//! An encrypted cache of small pictures, by the content that each shows. Layout: LOCAL-STATE.md, "The agent".
 //!
 //! A content has one of a fixed number of slots, so the cache is bounded without any bookkeeping.
 

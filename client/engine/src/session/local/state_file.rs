@@ -1,7 +1,7 @@
 //! The one reader and writer of the JSON files that a computer's devices share in a vault's folder.
 //!
 //! The agent, the page and commands change them at the same time, so each change holds a lock. A damaged file never
-//! stops a backup. Layout: FORMAT.md, "A computer's notes".
+//! stops a backup. Layout: LOCAL-STATE.md, "A computer's notes".
 
 use std::fs::{self, File, TryLockError};
 use std::io;

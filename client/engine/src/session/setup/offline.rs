@@ -1,7 +1,8 @@
 //! Lets a mount work without the cluster, from the *offline state*: the newest one whose names are on this machine.
 //!
 //! That state's heads lie beside the cache on disk. The catalog has its commits, tree nodes and chunk lists, and
-//! spares them when it follows a sweep. All of it is a cache: losing it loses nothing. Layout: FORMAT.md, "Disk cache".
+//! spares them when it follows a sweep. All of it is a cache: losing it loses nothing.
+//! Layout: LOCAL-STATE.md, "Disk cache".
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! The bytes of the journal's records and of the files `state` and `sent`. Layout: FORMAT.md, "Staging".
+//! The bytes of the journal's records and of the files `state` and `sent`. Layout: LOCAL-STATE.md, "Staging".
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The journal: an append-only sequence of frames, each with one operation's records and the bytes that it wrote.
 //!
 //! Positions count bytes from the journal's birth and are never used twice, so they also tell what came first. The
-//! journal lies in segment files, each named by its first position. Layout: FORMAT.md, "Staging".
+//! journal lies in segment files, each named by its first position. Layout: LOCAL-STATE.md, "Staging".
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

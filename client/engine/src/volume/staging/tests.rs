@@ -326,7 +326,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
     }
 }
 
-/// Golden: FORMAT.md, "Staging".
+/// Golden: LOCAL-STATE.md, "Staging".
 #[test]
 fn a_frame_and_a_state_are_as_documented() {
     let disk = Fragile::default();

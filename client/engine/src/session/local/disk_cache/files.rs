@@ -1,7 +1,7 @@
 //! The two files of the disk cache: `data` is written in a circle, and `index` is a hash table of places in it.
 //!
 //! Nothing here is trusted, synced or kept in memory. A place may be overwritten or torn at any time, and the reader
-//! notices because its pages do not open. So only writers take a lock. Layout: FORMAT.md, "Disk cache".
+//! notices because its pages do not open. So only writers take a lock. Layout: LOCAL-STATE.md, "Disk cache".
 
 use std::fs::{self, File};
 use std::io;
