@@ -176,12 +176,35 @@ elsewhere = sqlite3.connect("n/a.db")
 add(elsewhere, "theirs")
 elsewhere.close()
 flush("n", "--home", "other")
-until(lambda: not os.path.exists("m/a.db-wal"))
+open("n/later", "w").close()
+flush("n", "--home", "other")
+until(lambda: os.path.exists("m/later"))
 add(left_open, "ours")
 left_open.close()
 flush("m")
-assert rows("m/a.db") == {"both": 100, "theirs": 100}
-assert [rows(copy) for copy in glob.glob("m/a (conflict *).db")] == [{"both": 100, "ours": 100}]
+assert rows("m/a.db") == {"both": 100, "ours": 100}
+assert [rows(copy) for copy in glob.glob("m/a (conflict *).db")] == [{"both": 100, "theirs": 100}]
+
+# Closing a connection that has only read deletes its journals by name.
+for name, first_query in [("b", "select * from t"), ("c", None)]:
+    created = sqlite3.connect(f"m/{name}.db")
+    created.executescript("pragma journal_mode=wal; create table t (who, a)")
+    created.close()
+    reader = sqlite3.connect(f"m/{name}.db")
+    if first_query: reader.execute(first_query).fetchall()
+    open(f"m/{name}.first", "w").close()
+    flush("m")
+    until(lambda: os.path.exists(f"n/{name}.first"))
+    writer = sqlite3.connect(f"n/{name}.db")
+    add(writer, "theirs")
+    open(f"n/{name}.second", "w").close()
+    flush("n", "--home", "other")
+    until(lambda: os.path.exists(f"m/{name}.second"))
+    reader.execute("select * from t").fetchall()
+    reader.close()
+    flush("m")
+    assert rows(f"m/{name}.db") == {"theirs": 100}
+    writer.close()
 SCRIPT
 }
 

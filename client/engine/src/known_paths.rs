@@ -205,6 +205,11 @@ pub(crate) fn comes_and_goes(key: &[u8], kept: &[u8]) -> bool {
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
 }
 
+/// Whether a key lies in a desktop's trash.
+pub(crate) fn is_in_trash(key: &[u8]) -> bool {
+    (0..key.len()).any(|end| key[end] == b'/' && PathKind::of(&key[..=end]) == Some(PathKind::Trash))
+}
+
 fn has_ending(path: &[u8], endings: &str) -> bool {
     let ending = path.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
     endings.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))

@@ -102,6 +102,19 @@ pub struct Conflict {
     pub copy: Bytes,
 }
 
+impl Conflict {
+    /// Whether one side has renamed the file from `copy` to `path`, while the other has edited it under the old name.
+    #[must_use]
+    pub fn is_rename(&self) -> bool {
+        is_rename_conflict(&self.path, &self.copy)
+    }
+}
+
+/// See [`Conflict::is_rename`]. Otherwise `copy` has a mark in its name, and a name of its own.
+pub(crate) fn is_rename_conflict(path: &[u8], copy: &[u8]) -> bool {
+    original_of(copy).is_none() || path::name(path) == path::name(copy)
+}
+
 /// A file in the result. A later key may still show that its name is also a directory's.
 struct File<'s> {
     key: Bytes,

@@ -113,7 +113,7 @@ impl Commit {
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
-        Ok(Landed { versions: self.versions, drafts, held: self.held, yielded: self.yielded })
+        Ok(Landed { versions: self.versions, drafts, held: self.held, yielded: self.yielded, ..Landed::default() })
     }
 }
 

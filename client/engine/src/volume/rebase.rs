@@ -3,7 +3,7 @@
 //! The staging holds only the changed members of a [group](crate::file_group), and the others come from the base. So
 //! before a new base replaces those others, they are *pinned*: staged as the mount has shown them. The group then stays
 //! as this computer had it, and the commit finds the other writer's changes as a conflict. Pins cost nothing unless
-//! another writer has changed the same group.
+//! another writer has changed the same group. Those of a database that is open but unchanged stay in memory.
 //!
 //! The same comparison notices that another writer has renamed a file which was edited here.
 
@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::staging::{Draft, Frozen, Landed, Origin, Put, Staging, Version};
+use super::staging::{Change, Draft, Frozen, Landed, Origin, Put, Staging, Version};
 use super::view::{Base, View};
 use super::{UploadError, Volume};
+use crate::archive::databases::HEADER;
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, State, is_loss};
 use crate::vault::entry::Kind;
@@ -55,10 +56,17 @@ impl RebasePlan {
         self.pins.is_empty() && self.uncertain.is_empty()
     }
 
-    pub(super) fn stage(self, staging: &mut Staging, now_ms: u64) -> io::Result<()> {
-        let mut pins = Vec::from_iter(self.pins.into_values().flatten());
-        pins.retain(|pin| !staging.changes().contains_key(&pin.key));
-        staging.pin(pins, now_ms)?;
+    pub(super) fn apply(self, view: &mut View, now_ms: u64) -> io::Result<()> {
+        let mut staged = Vec::new();
+        for (group, pins) in self.pins {
+            if !group.members_in(view.changes()).is_empty() {
+                staged.extend(pins.into_iter().filter(|pin| !view.changes().contains_key(&pin.key)));
+            } else if view.is_open_group(&group) {
+                pins.into_iter().for_each(|pin| view.retain(pin));
+            }
+        }
+        let Some(staging) = &mut view.staging else { return Ok(()) };
+        staging.pin(staged, now_ms)?;
         self.uncertain.iter().try_for_each(|group| staging.force_conflict(group))
     }
 }
@@ -73,8 +81,22 @@ struct Comparison<'a> {
     vanished: Vec<(Bytes, Version)>,
 }
 
+/// What this computer has done with a group that another writer has changed.
+struct GroupUsage {
+    is_edited: bool,
+    need: PinNeed,
+}
+
+enum PinNeed {
+    No,
+    Yes,
+    /// It is one open file. If that is a database, journals may follow.
+    IfDatabase,
+}
+
 impl Volume {
-    /// Compares the groups that have changed here since the journal's position `since`. The caller holds `rebasing`.
+    /// Compares the groups that are open, or have changed here since the journal's position `since`. The caller holds
+    /// `rebasing`.
     pub(super) async fn plan_rebase(
         &self,
         old: OldBase<'_>,
@@ -95,10 +117,14 @@ impl Volume {
         let mut comparison = Comparison { volume: self, old, new, plan: RebasePlan::default(), vanished: Vec::new() };
         let mut compared = BTreeSet::new();
         for _ in 0..ROUNDS {
-            let mut groups = self.view().staging.as_ref().map(|it| it.groups_changed_since(since)).unwrap_or_default();
+            let mut groups = self.groups_in_use(since);
             groups.retain(|group| !compared.contains(group));
             if groups.is_empty() {
                 break;
+            }
+            compared.extend(groups.iter().cloned());
+            if let Some(differing) = comparison.differing_groups(groups.len()).await {
+                groups.retain(|group| differing.contains(group));
             }
             for group in &groups {
                 match comparison.compare(group).await {
@@ -108,10 +134,16 @@ impl Volume {
                     Err(_) => comparison.assume_conflict(group).await,
                 }
             }
-            compared.extend(groups);
         }
         Box::pin(comparison.report_renames()).await;
         Ok(comparison.plan)
+    }
+
+    fn groups_in_use(&self, since: u64) -> BTreeSet<FileGroup> {
+        let view = self.view();
+        let mut groups = view.open_groups();
+        groups.extend(view.staging.iter().flat_map(|staging| staging.groups_changed_since(since)));
+        groups
     }
 
     /// Moves the changes that an earlier mount has left onto the state that this one has opened. If that fails, the
@@ -125,7 +157,8 @@ impl Volume {
         }
         let old = match recorded {
             Some(recorded) => self.session.files_of_heads(&recorded).await.unwrap_or_default(),
-            None => None,
+            // Release 0.6 did not record it, and kept the offline state at what its mount showed.
+            None => self.session.last_state().await,
         };
         // Offline, only the state that was opened is certain to have all its names on this computer.
         let is_offline = opened.state.is_recalled();
@@ -134,7 +167,7 @@ impl Volume {
             let old = old.as_ref().map_or(OldBase::Unknown, OldBase::Known);
             let plan = self.plan_rebase(old, &opened.state, 0, if_unreadable).await?;
             let mut view = self.view();
-            self.stage_plan(&mut view, plan)?;
+            plan.apply(&mut view, self.session.now_ms())?;
             view.set_base(Base::clone(&opened));
             Ok::<_, UploadError>(())
         };
@@ -164,20 +197,13 @@ impl Volume {
             return Ok(());
         }
         let mut view = self.view();
-        self.stage_plan(&mut view, plan)?;
+        plan.apply(&mut view, self.session.now_ms())?;
         view.set_base(base);
         Ok(())
     }
 
-    pub(super) fn stage_plan(&self, view: &mut View, plan: RebasePlan) -> io::Result<()> {
-        match &mut view.staging {
-            Some(staging) => plan.stage(staging, self.session.now_ms()),
-            None => Ok(()),
-        }
-    }
-
-    /// Shows the base that follows a commit. A group that programs have gone on changing stays staged as a whole if
-    /// another writer's version has its name now.
+    /// Shows the base that follows a commit. If another writer's version has the name of a group now, the group stays
+    /// staged as a whole if programs have gone on changing it, and is retained if it is an open database.
     pub(super) fn settle(
         &self,
         frozen: Frozen,
@@ -186,22 +212,41 @@ impl Volume {
         base: Base,
     ) -> io::Result<()> {
         let mut view = self.view();
-        if let Some(staging) = &mut view.staging {
-            let mut contested = std::mem::take(&mut landed.yielded);
-            contested.extend(plan.pins.keys().chain(&plan.uncertain).cloned());
-            contested.retain(|group| staging.has_changed_since(group, frozen.position));
-            plan.pins.retain(|group, _| contested.contains(group));
-            plan.stage(staging, self.session.now_ms())?;
-            for group in &contested {
-                landed.held.extend(group.members_in(staging.changes()).into_iter().map(|(key, _)| key.clone()));
-            }
-        }
+        let has_changed = |view: &View, group: &FileGroup| {
+            view.staging.as_ref().is_some_and(|staging| staging.has_changed_since(group, frozen.position))
+        };
+        let mut contested = std::mem::take(&mut landed.yielded);
+        contested.extend(plan.pins.keys().chain(&plan.uncertain).cloned());
+        let (changed, mut open): (BTreeSet<_>, _) = contested.into_iter().partition(|group| has_changed(&view, group));
+        open.retain(|group| view.is_open_group(group));
+        plan.uncertain.retain(|group| changed.contains(group));
+        let open_pins = BTreeMap::from_iter(open.iter().filter_map(|group| plan.pins.remove_entry(group)));
+        plan.pins.retain(|group, _| changed.contains(group));
+        plan.apply(&mut view, self.session.now_ms())?;
+        let staged_members = |groups: &BTreeSet<FileGroup>| {
+            let members = groups.iter().flat_map(|group| group.members_in(view.changes()));
+            Vec::from_iter(members.map(|(key, _)| key.clone()))
+        };
+        landed.held.extend(staged_members(&changed));
+        landed.retained.extend(staged_members(&open));
         view.settle(frozen, &landed, base);
-        Ok(())
+        RebasePlan { pins: open_pins, ..RebasePlan::default() }.apply(&mut view, self.session.now_ms())
     }
 }
 
 impl Comparison<'_> {
+    /// The groups in which the bases differ; `None` if finding them takes more than `limit` steps, or fails.
+    async fn differing_groups(&self, limit: usize) -> Option<BTreeSet<FileGroup>> {
+        let (_, old) = self.old.as_ref()?;
+        let mut differences = old.differences(&self.new);
+        let mut groups = BTreeSet::new();
+        for _ in 0..limit {
+            let Some(difference) = differences.next().await.ok()? else { return Some(groups) };
+            groups.extend(FileGroup::of(&difference.key));
+        }
+        None
+    }
+
     async fn compare(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let Some((old_state, old_reader)) = &self.old else {
             self.assume_conflict(group).await;
@@ -209,27 +254,51 @@ impl Comparison<'_> {
         };
         let old = old_reader.group_state(group).await?;
         let new = self.new.group_state(group).await?;
-        let view = self.volume.view();
-        let Some(staging) = &view.staging else { return Ok(()) };
-        let mut foreign = old.differing_keys(&new, self.new.keys());
-        foreign.retain(|key| !staging.has_sent(key, new.members.get(*key).map_or(Version::ABSENT, Version::of)));
-        if foreign.is_empty() {
-            return Ok(());
-        }
-        let changes = group.members_in(staging.changes());
-        let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
-        if is_edited && new.is_empty() {
+        let usage = self.usage_of(&old, &new);
+        if usage.is_edited && new.is_empty() {
             self.vanished.extend(old.significant().map(|(key, entry)| (key.clone(), Version::of(entry))));
         }
-        let staged_root = staging.changes().get(group.root()).and_then(|change| change.draft.as_ref());
-        let has_implying_name = changes.iter().any(|(key, _)| group.is_implied_by(key));
-        let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size));
-        if (has_implying_name || old.has_implying_name() || new.has_implying_name())
-            && (has_plausible_root || old.has_plausible_root() || new.has_plausible_root())
-        {
+        let needs_pins = match usage.need {
+            PinNeed::No => false,
+            PinNeed::Yes => true,
+            PinNeed::IfDatabase => is_database(old_reader, &old).await || is_database(&self.new, &new).await,
+        };
+        if needs_pins {
             self.plan.pins.insert(group.clone(), pins(old_state, old, &new));
         }
         Ok(())
+    }
+
+    fn usage_of(&self, old: &GroupState, new: &GroupState) -> GroupUsage {
+        let group = &old.group;
+        let view = self.volume.view();
+        let is_open = view.is_open_group(group);
+        let version = |state: &GroupState, key: &Bytes| state.members.get(key).map_or(Version::ABSENT, Version::of);
+        let is_foreign =
+            |key: &Bytes| view.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)));
+        let is_changed_elsewhere = old.differing_keys(new, self.new.keys()).into_iter().any(is_foreign);
+        // A reader on another computer replaces or deletes an empty journal, which an open database still needs.
+        let has_lost_member = old.members.keys().any(|key| version(old, key) != version(new, key) && is_foreign(key));
+        if !(is_changed_elsewhere || is_open && has_lost_member) {
+            return GroupUsage { is_edited: false, need: PinNeed::No };
+        }
+        let changes = group.members_in(view.changes());
+        let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
+        let staged_root = view.changes().get(group.root()).and_then(|change| change.draft.as_ref());
+        let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
+            || old.has_plausible_root()
+            || new.has_plausible_root();
+        let has_implying_name = changes.iter().any(|(key, _)| group.is_implied_by(key))
+            || old.has_implying_name()
+            || new.has_implying_name();
+        let need = if has_plausible_root && has_implying_name || view.retains(group) {
+            PinNeed::Yes
+        } else if has_plausible_root && is_open {
+            PinNeed::IfDatabase
+        } else {
+            PinNeed::No
+        };
+        GroupUsage { is_edited, need }
     }
 
     /// Whether the staged members look like a group. An ordinary file's step in the commit deals with its own errors.
@@ -242,8 +311,18 @@ impl Comparison<'_> {
     async fn assume_conflict(&mut self, group: &FileGroup) {
         let is_staged_group =
             group.members_in(self.volume.view().changes()).iter().any(|(key, _)| group.is_implied_by(key));
-        if is_staged_group || self.new.group_state(group).await.is_ok_and(|new| GroupState::form_a_group(&[&new])) {
-            self.plan.uncertain.insert(group.clone());
+        let new = self.new.group_state(group).await.ok();
+        if !is_staged_group && !new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new])) {
+            return;
+        }
+        self.plan.uncertain.insert(group.clone());
+        // The vault's journals may belong to another version than the database that was written here.
+        let is_written = |root: &Change| root.draft.is_some() && root.alters(group, group.root());
+        if let Some(new) = new
+            && self.volume.view().changes().get(group.root()).is_some_and(is_written)
+        {
+            let journals = group.companions().filter(|key| new.members.contains_key(key));
+            self.plan.pins.insert(group.clone(), journals.map(|key| Put { key, shown: None, draft: None }).collect());
         }
     }
 
@@ -270,6 +349,12 @@ impl Comparison<'_> {
         }
         self.volume.save_conflicts().await;
     }
+}
+
+/// Whether a group's root begins like a SQLite database, or cannot be read.
+async fn is_database(reader: &Reader, state: &GroupState) -> bool {
+    let Some(root) = state.members.get(state.group.root()) else { return false };
+    !reader.open(root.clone()).read_at(0, HEADER.len()).await.is_ok_and(|start| start != HEADER)
 }
 
 /// The puts that keep a group as it is in the `old` state: its members, and the absence of those that are `new`.

@@ -131,6 +131,7 @@ impl<'a> Edit<'a> {
 }
 
 /// A key gets another draft, or none.
+#[derive(Clone)]
 pub(super) struct Put {
     pub(super) key: Bytes,
     /// What the mount showed there until now.
@@ -180,6 +181,8 @@ pub(super) struct Landed {
     pub(super) held: BTreeSet<Bytes>,
     /// The file groups whose changes it has dropped in favour of another writer's.
     pub(super) yielded: BTreeSet<FileGroup>,
+    /// The keys in such groups that the view goes on showing, because their database is open.
+    pub(super) retained: BTreeSet<Bytes>,
 }
 
 /// The changes at the moment before a new file made them more than a small save.

@@ -318,7 +318,7 @@ impl Volume {
         let _turn = self.rebasing.lock().await;
         let plan = self.plan_rebase(OldBase::Known(&self.base().state), base, 0, IfUnreadable::Fail).await?;
         let mut view = self.view();
-        self.stage_plan(&mut view, plan)?;
+        plan.apply(&mut view, self.session.now_ms())?;
         Ok(view.staging.as_mut().map(|staging| freeze(staging, self.session.now_ms())))
     }
 

@@ -30,7 +30,7 @@ pub(super) use self::versions::Versions;
 use super::VolumeError;
 use super::search::Search;
 use super::settings::{Settings, Shows};
-use super::staging::{Change, Draft, Frozen, Landed, Origin, Staging, Version};
+use super::staging::{Change, Draft, Frozen, Landed, Origin, Put, Staging, Version};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::Conflict;
 use crate::vault::path;
@@ -77,8 +77,8 @@ struct Held {
     is_past: bool,
     /// A stream has created it, so the kernel should cache none of it until it is closed.
     is_filled: bool,
-    /// The inodes of a database and of the journals that were opened beside it, if it is one of those.
-    database: Vec<u64>,
+    /// It was opened for writing, and has not been closed by all programs since.
+    is_writable: bool,
 }
 
 pub struct View {
@@ -98,6 +98,8 @@ pub struct View {
     host: String,
     inodes: Inodes,
     held: HashMap<u64, Held>,
+    /// The members of [open databases](databases) that hide the base. No member of these groups is staged.
+    retained: BTreeMap<Bytes, Put>,
     cursors: HashMap<u64, Cursor>,
     /// What is left of [`WATCHED_FOLDERS`].
     watched: u8,
@@ -120,6 +122,7 @@ impl View {
             host,
             inodes: Inodes::default(),
             held: HashMap::new(),
+            retained: BTreeMap::new(),
             cursors: HashMap::new(),
             watched: 0,
             top: Arc::new(Draft::new(Entry { mtime_ns, ..Entry::dir() })),
@@ -144,11 +147,18 @@ impl View {
         Ok(self.meet(folder, from, Detail::Whole)?.map(|(key, met)| (key, met.draft())))
     }
 
+    /// The first key from this one on that is staged or retained, with its draft.
+    fn first_local(&self, from: &[u8]) -> Option<(&Bytes, &Option<Arc<Draft>>)> {
+        let range = (Included(from), Unbounded);
+        let staged = self.changes().range::<[u8], _>(range).next().map(|(key, change)| (key, &change.draft));
+        let retained = self.retained.range::<[u8], _>(range).next().map(|(key, member)| (key, &member.draft));
+        staged.into_iter().chain(retained).min_by_key(|(key, _)| *key)
+    }
+
     fn meet(&mut self, folder: &[u8], mut from: Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
         let mut removed = 0;
         loop {
-            let staged = self.changes().range::<[u8], _>((Included(&from[..]), Unbounded)).next();
-            let staged = staged.map(|(key, change)| (key.clone(), change.draft.clone().map(Met::Staged)));
+            let staged = self.first_local(&from).map(|(key, draft)| (key.clone(), draft.clone().map(Met::Staged)));
             let stored = match &staged {
                 Some((key, _)) if *key == from => None,
                 _ => self.base.seek(&mut self.nodes, &from, detail).map_err(|stop| stop.in_scan(&from, removed))?,
@@ -175,9 +185,9 @@ impl View {
     /// The draft at a key. A folder exists if it has an entry, or anything readable in it.
     fn at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Stop> {
         if !key.ends_with(b"/") {
-            return match self.changes().get(key) {
-                Some(change) => Ok(change.draft.clone()),
-                None => Ok(self.stored(key)?.map(|origin| Arc::new(Draft::of(origin)))),
+            return match self.first_local(key) {
+                Some((found, draft)) if found == key => Ok(draft.clone()),
+                _ => Ok(self.stored(key)?.map(|origin| Arc::new(Draft::of(origin)))),
             };
         }
         let mut from = key.clone();
@@ -282,6 +292,10 @@ impl View {
         self.set_base(base);
         let Some(staging) = &mut self.staging else { return };
         for (key, change) in staging.settle(frozen, landed) {
+            if landed.retained.contains(&key) {
+                self.retain_again(key, change);
+                continue;
+            }
             let (Some(draft), Some(ino)) = (change.draft, self.inodes.at(&key)) else { continue };
             let Some(inode) = self.inodes.get(ino).filter(|inode| inode.version == draft.version) else { continue };
             let stored = landed.drafts.get(&draft.id).cloned();

@@ -110,5 +110,9 @@ impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
 
 pub(crate) fn conflict_words(conflict: &Conflict) -> String {
     let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
-    format!("two devices changed {path}: both versions stay, one of them as {copy}")
+    if conflict.is_rename() {
+        format!("one device renamed {copy} to {path} while another changed it: the change is only in {copy}")
+    } else {
+        format!("two devices changed {path}: both versions stay, one of them as {copy}")
+    }
 }

@@ -1,7 +1,7 @@
 //! Handles files that the mount has renamed while another writer has edited them under their old names.
 //!
 //! If the mount has only renamed the file, the edit follows it. Otherwise the edit stays under the old name, and the
-//! user is told both names.
+//! user is told both names. A move into a trash is a deletion, so no edit follows it.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::groups::GroupOutcome;
 use super::{Preparing, Step};
+use crate::known_paths::is_in_trash;
 use crate::session::SessionError;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::RenameSearch;
@@ -26,6 +27,7 @@ impl Preparing<'_> {
             let source = &draft.origin.key;
             let began_as = Version::of(&draft.origin.entry);
             let is_plain_rename = draft.is_unwritten()
+                && !is_in_trash(key)
                 && matches!(steps.get(key), Some(Step::Put { foreign: None, .. }))
                 && self.outcome_of(key).is_none()
                 && self.outcome_of(source).is_none()

@@ -202,7 +202,7 @@ async fn a_mount_keeps_showing_its_own_database_until_the_upload() {
 async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_it() {
     let checkpoint: Edits<'_> = &[("a.db", Some("new")), ("a.db-wal", None)];
     let reader: Edits<'_> = &[("a.db-wal", None)];
-    for (theirs, files) in [(checkpoint, "a!.db=base a!.db-wal=log a.db=new"), (reader, "a.db=base a.db-wal=log")] {
+    for (theirs, files) in [(checkpoint, "a!.db=new a.db=base a.db-wal=log"), (reader, "a.db=base a.db-wal=log")] {
         for looks_names_up in [false, true] {
             let pair = Pair::with(DATABASE).await;
             pair.open("a.db").await;
@@ -217,6 +217,67 @@ async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_
             assert_eq!(pair.uploaded().await, files);
         }
     }
+}
+
+#[tokio::test]
+async fn closing_a_database_does_not_delete_the_journal_of_another_computer() {
+    for reads_again in [false, true] {
+        let pair = Pair::with(DATABASE).await;
+        let database = pair.open("a.db").await;
+        pair.edit(&[("a.db-wal", Some("")), ("a.db-shm", Some("read"))]).await;
+        pair.mount.flush().await.unwrap();
+        commit(&pair.setup.device, &[("a.db-wal", Some("log")), ("a.db-shm", Some("written"))]).await;
+        pair.mount.refresh().await.unwrap();
+        assert_eq!(pair.mount.waiting().changes, 0);
+        if reads_again {
+            pair.edit(&[("a.db-shm", Some("again"))]).await;
+            pair.uploaded().await;
+        }
+        pair.edit(&[("a.db-shm", None), ("a.db-wal", None)]).await;
+        pair.mount.close(database, 0);
+        assert_eq!(pair.uploaded().await, "a.db=base a.db-shm=written a.db-wal=log");
+        assert_eq!(pair.mount.read(pair.open("a.db-wal").await, None, 0..9).await.unwrap(), "log");
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_writes_no_journal_beside_a_newer_database() {
+    let pair = Pair::with(&[("a.db", Some("SQLite format 3\0base"))]).await;
+    pair.open("a.db").await;
+    commit(&pair.setup.device, &[("a.db", Some("SQLite format 3\0new"))]).await;
+    pair.mount.refresh().await.unwrap();
+    pair.edit(&[("a.db-wal", Some("log"))]).await;
+    assert_eq!(pair.uploaded().await.replace("SQLite format 3\0", ""), "a!.db=new a.db=base a.db-wal=log");
+}
+
+#[tokio::test]
+async fn a_closed_database_shows_the_other_computers_version() {
+    let pair = Pair::with(DATABASE).await;
+    let database = pair.open("a.db").await;
+    commit(&pair.setup.device, &[("a.db", Some("new")), ("a.db-wal", Some("log"))]).await;
+    pair.mount.refresh().await.unwrap();
+    assert_eq!(pair.mount.find(TOP, "a.db-wal").await, Err(VolumeError::NotFound));
+    pair.mount.close(database, 0);
+    assert_eq!(pair.mount.read(pair.open("a.db").await, None, 0..3).await.unwrap(), "new");
+    assert_eq!(pair.mount.read(pair.open("a.db-wal").await, None, 0..3).await.unwrap(), "log");
+}
+
+#[tokio::test]
+async fn a_database_on_an_unknown_base_gets_no_journal_from_the_vault() {
+    let pair = Pair::with(DATABASE).await;
+    pair.edit(&[("a.db", Some("ours"))]).await;
+    commit(&pair.setup.device, &[("a.db-wal", Some("log"))]).await;
+    pair.mount.view().staging.as_mut().unwrap().set_base("no heads".into());
+    pair.edit(&[("other", Some("file"))]).await;
+    assert_eq!(pair.remounted().await.uploaded().await, "a!.db=base a!.db-wal=log a.db=ours other=file");
+}
+
+#[tokio::test]
+async fn an_edit_does_not_follow_a_file_into_the_trash() {
+    let pair = Pair::with(&[("Drafts/book", Some("one"))]).await;
+    pair.rename("Drafts", ".Trash-1000").await;
+    commit(&pair.setup.device, &[("Drafts/book", Some("two"))]).await;
+    assert_eq!(pair.uploaded().await, ".Trash-1000/book=one Drafts/book=two");
 }
 
 #[tokio::test]

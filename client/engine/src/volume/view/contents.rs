@@ -46,10 +46,6 @@ impl View {
         if access != Access::Reads && (is_past || self.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
-        let database = match &key {
-            Some(key) if access != Access::Reads => self.open_database_of(key)?,
-            _ => None,
-        };
         let is_unused = self.inodes.get(ino).is_some_and(|inode| {
             inode.was_used |= access != Access::Reads;
             !inode.was_used
@@ -58,21 +54,23 @@ impl View {
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
         let is_filled = access == Access::Fills;
-        let held = self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled, database: Vec::new() });
+        let held = self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled, is_writable: false });
         held.handles += 1;
-        let is_stream = is_stream || held.is_filled;
-        if let Some(database) = database {
-            self.link_journal(ino, database);
-        }
-        Ok(is_stream)
+        held.is_writable |= access != Access::Reads;
+        Ok(is_stream || held.is_filled)
     }
 
     pub(in crate::volume) fn close(&mut self, ino: u64) {
         let Some(held) = self.held.get_mut(&ino) else { return };
         held.handles = held.handles.saturating_sub(1);
-        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
+        if held.handles > 0 {
+            return;
+        }
+        held.is_writable = false;
+        if self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
             self.held.remove(&ino);
         }
+        self.release_closed_databases();
     }
 
     /// Whether an inode with this key is in the folder of snapshots.
@@ -105,9 +103,12 @@ impl View {
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
         let is_content = !matches!(edit, Edit::Describe(_));
-        if is_content && self.keep_database_together(ino)? {
+        if let Some(named) = &key
+            && self.stage_retained(named)?
+        {
             (key, draft) = self.resolve(ino)?;
-        } else if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
+        }
+        if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
             key = Some(self.rescue(ino, draft.clone())?);
         }
         let now_ms = self.now_ms();

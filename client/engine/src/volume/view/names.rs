@@ -49,7 +49,7 @@ impl View {
     }
 
     /// Stages the puts, and new times for the folders that they change.
-    pub(super) fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
+    fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
         let (mut top, now_ms) = (self.top.clone(), self.now_ms());
         for (key, mut draft) in folders {
             Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
@@ -57,6 +57,9 @@ impl View {
                 true => top = draft,
                 false => puts.push(Put { key, shown: Some(draft.version), draft: Some(draft) }),
             }
+        }
+        for put in &puts {
+            self.stage_retained(&put.key)?;
         }
         self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
         self.top = top;
@@ -115,7 +118,7 @@ impl View {
             let handles = self.held.get(&ino).map_or(0, |held| held.handles);
             self.held.insert(
                 ino,
-                Held { draft: Some(draft), handles, is_past: false, is_filled: false, database: Vec::new() },
+                Held { draft: Some(draft), handles, is_past: false, is_filled: false, is_writable: false },
             );
         }
     }
