@@ -284,6 +284,20 @@ case_a_repository_is_replaced_or_kept_as_a_whole() {
     same "$(ls -A f | xargs)" '.git a b'
 }
 
+case_a_folder_named_like_a_bare_repository_is_one_only_with_a_head() {
+    vault
+    mkdir -p f/bare.git/refs f/work.git/.git
+    for name in bare.git/{HEAD,refs/main} work.git/{.git/HEAD,Cargo.lock,source}; do echo old >"f/$name"; done
+    potluck backup f
+    mv f/bare.git/{refs/main,packed-refs}
+    for name in bare.git/Cargo.lock work.git/{.git/packed-refs,Cargo.lock,untracked}; do echo new >"f/$name"; done
+    potluck restore --target /
+    files() { find "$@" -type f -printf '%P\n' | LC_ALL=C sort | xargs; }
+    same "$(files f/bare.git) $(files f/work.git)" 'HEAD refs/main .git/HEAD Cargo.lock source untracked'
+    same "$(files f/replaced-by-restore-*/bare.git)" 'Cargo.lock HEAD packed-refs'
+    same "$(files f/replaced-by-restore-*/work.git)" '.git/HEAD .git/packed-refs Cargo.lock'
+}
+
 case_the_longest_path_comes_back_to_its_place() {
     vault
     file=$here/f

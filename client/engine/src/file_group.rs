@@ -1,12 +1,17 @@
 //! File groups: sets of files that are valid only together, as they were at one moment.
 //!
-//! There are two kinds: a SQLite database with its journals, and a `.git` folder. Mixing the members of two moments
-//! corrupts both kinds, so merging, undoing and restoring treat a group as one unit. This module is their only
-//! definition. It works on a tree's keys, and reads no contents.
+//! There are two kinds: a SQLite database with its journals, and a Git repository (`.git` or a bare `NAME.git`). Mixing
+//! the members of two moments corrupts both kinds, so merging, undoing and restoring treat a group as one unit. This
+//! module is their only definition. It works on a tree's keys, and reads no contents.
+//!
+//! An ordinary folder may be named `NAME.git` too. Treating it as a unit loses nothing, provided that none of its files
+//! is mistaken for a reader trace. So only Git's own transient files count as traces there.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+
+use crate::vault::path;
 
 /// What SQLite appends to a database's name for the write-ahead log, and for the rollback journal.
 pub(crate) const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
@@ -22,8 +27,20 @@ pub(crate) const SMALLEST_PAGE: u64 = 512;
 /// The name of a Git repository's folder.
 pub(crate) const REPOSITORY: &str = ".git";
 
-/// Whether a folder is a repository, or a copy such as `.git (newer)`, which may be the only one with some commits.
+/// The file that every Git repository has at its top.
+pub(crate) const REPOSITORY_HEAD: &str = "HEAD";
+
+/// What Git locks in a bare repository by appending `.lock`: these files, and all files in these folders.
+const LOCKED_FILES: [&str; 6] = [REPOSITORY_HEAD, "config", "packed-refs", "shallow", "gc.pid", "gc.log"];
+const LOCKED_FOLDERS: [&str; 3] = ["refs/", "reftable/", "objects/"];
+
+/// Whether a folder is named like a repository, bare or not.
 pub(crate) fn is_repository_name(name: &[u8]) -> bool {
+    name.ends_with(REPOSITORY.as_bytes()) || is_git_dir_name(name)
+}
+
+/// Whether a folder is `.git`, or a copy such as `.git (newer)`, which may be the only one with some commits.
+fn is_git_dir_name(name: &[u8]) -> bool {
     let Some(mark) = name.strip_prefix(REPOSITORY.as_bytes()) else { return false };
     mark.is_empty() || (mark.starts_with(b" (") && mark.ends_with(b")"))
 }
@@ -33,19 +50,15 @@ pub(crate) fn is_repository_name(name: &[u8]) -> bool {
 pub(crate) enum FileGroup {
     /// A file with this key, and the files that are named like its journals. For most files, none of those exist.
     Database(Bytes),
-    /// The `.git` folder with this key, and everything below it.
+    /// The `.git` or `NAME.git` folder with this key, and everything below it.
     Repository(Bytes),
 }
 
 impl FileGroup {
-    /// Returns `None` for a folder outside a repository. Submodules belong to the outermost `.git` folder.
+    /// Returns `None` for a folder outside a repository. Submodules belong to the outermost repository.
     pub(crate) fn of(key: &Bytes) -> Option<Self> {
-        let mut end = 0;
-        for component in key.split_inclusive(|byte| *byte == b'/') {
-            end += component.len();
-            if component.strip_suffix(b"/").is_some_and(is_repository_name) {
-                return Some(Self::Repository(key.slice(..end)));
-            }
+        if let Some(repository) = Self::repositories_around(key).next() {
+            return Some(repository);
         }
         if key.is_empty() || key.ends_with(b"/") {
             return None;
@@ -57,7 +70,21 @@ impl FileGroup {
         Some(Self::Database(key.slice(..database.map_or(key.len(), <[u8]>::len))))
     }
 
-    /// The key of the database file or of the `.git` folder. Every member's key begins with it.
+    /// The folders in a key that are named like repositories, from the outermost one inwards.
+    pub(crate) fn repositories_around(key: &Bytes) -> impl Iterator<Item = Self> {
+        let mut end = 0;
+        key.split_inclusive(|byte| *byte == b'/').filter_map(move |component| {
+            end += component.len();
+            component.strip_suffix(b"/").is_some_and(is_repository_name).then(|| Self::Repository(key.slice(..end)))
+        })
+    }
+
+    /// Whether it is a `NAME.git` folder: a bare repository, or an ordinary folder that is named like one.
+    pub(crate) fn is_bare(&self) -> bool {
+        matches!(self, Self::Repository(root) if !is_git_dir_name(path::name(root)))
+    }
+
+    /// The key of the database file or of the repository's folder. Every member's key begins with it.
     pub(crate) fn root(&self) -> &Bytes {
         match self {
             Self::Database(key) | Self::Repository(key) => key,
@@ -114,7 +141,8 @@ impl FileGroup {
     /// Whether creating, changing or deleting a member of this size changes the group. Folders and reader traces do
     /// not. Nor does Git's index, which `git status` rewrites, although a repository needs it.
     pub(crate) fn is_significant(&self, member: &[u8], size: u64) -> bool {
-        let is_index = matches!(self, Self::Repository(root) if member.strip_prefix(&root[..]) == Some(b"index"));
+        let is_index = matches!(self, Self::Repository(root) if member.strip_prefix(&root[..]) == Some(b"index"))
+            && !self.is_bare();
         !member.ends_with(b"/") && !is_index && !self.is_reader_trace(member, size)
     }
 
@@ -124,7 +152,15 @@ impl FileGroup {
         let rest = member.strip_prefix(&self.root()[..]).unwrap_or_default();
         match self {
             Self::Database(_) => rest == WAL_INDEX_SUFFIX.as_bytes() || (!rest.is_empty() && size == 0),
+            Self::Repository(_) if self.is_bare() => rest == b"FETCH_HEAD" || is_lock_of_bare_repository(rest),
             Self::Repository(_) => rest == b"FETCH_HEAD" || rest.ends_with(b"/FETCH_HEAD") || rest.ends_with(b".lock"),
         }
     }
+}
+
+/// Whether a path below a `NAME.git` folder is one of Git's lock files, unlike `Cargo.lock`.
+fn is_lock_of_bare_repository(member: &[u8]) -> bool {
+    let Some(locked) = member.strip_suffix(b".lock") else { return false };
+    LOCKED_FILES.iter().any(|file| locked == file.as_bytes())
+        || LOCKED_FOLDERS.iter().any(|folder| locked.starts_with(folder.as_bytes()))
 }

@@ -35,7 +35,7 @@ const SEARCHED: usize = 120;
 #[command(after_help = "Files keep their full paths below the target: '--target /' puts them back where they were. \
 Identical files are skipped, so an interrupted restore resumes. Files that differ are replaced, unless you give \
 --keep. If the vault lacks their contents, they are first moved into a dated folder inside the restored one. A SQLite \
-database with its journals, and a .git folder, are replaced or kept as a whole.\n\
+database with its journals, and a Git repository, are replaced or kept as a whole.\n\
 Never touched: other files that the snapshot lacks, the folders above the backed-up paths, and the keys that Potluck uses \
 on this machine.\n\
 If nodes are away, the readable files come first. The rest are fetched if the nodes return in time, and listed \

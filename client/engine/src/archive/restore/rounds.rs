@@ -56,7 +56,7 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 #[derive(Default)]
 struct Deferred {
     links: Vec<Job>,
-    /// The `.git` folders that replace local ones.
+    /// The repositories that replace local ones.
     repositories: Vec<Job>,
     /// Files that absent nodes may have, each with its read error.
     waiting: Vec<(Job, SessionError)>,
@@ -98,6 +98,8 @@ pub(super) struct Rounds<'a> {
     /// The keys of the files that go with their databases, until the round has passed them.
     companions: HashSet<Bytes>,
     repository: Option<Repository>,
+    /// The `NAME.git` folders above the last key that are no repositories.
+    ordinary_folders: Vec<Bytes>,
     /// Set while a repository is staged: the members of the one that it will replace.
     seeds: Option<&'a LocalRepository>,
     is_recovery: bool,
@@ -129,6 +131,7 @@ impl<'a> Rounds<'a> {
             failure: None,
             companions: HashSet::new(),
             repository: None,
+            ordinary_folders: Vec::new(),
             seeds: None,
             is_recovery: false,
             taken: None,

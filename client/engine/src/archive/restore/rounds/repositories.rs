@@ -1,4 +1,4 @@
-//! Restores a `.git` folder as one file group.
+//! Restores a Git repository as one file group.
 //!
 //! If every significant local member is the snapshot's, the others are restored like any other files. Otherwise the
 //! snapshot's repository is restored under a temporary name, and takes the local one's place only once it is complete.
@@ -18,14 +18,14 @@ use crate::archive::restore::replacing::Replacing;
 use crate::archive::restore::{Restore, RestoreOptions, RestoreStats};
 use crate::archive::syncer::Syncer;
 use crate::archive::temporary::{self, TempFolder};
-use crate::file_group::{FileGroup, is_repository_name};
+use crate::file_group::{FileGroup, REPOSITORY_HEAD, is_repository_name};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Content, Entry, Kind};
 
 /// The repository that the last key was in.
 pub(super) struct Repository {
     group: FileGroup,
-    /// Whether the `.git` folder itself is selected, and not only something in it.
+    /// Whether the repository's folder itself is selected, and not only something in it.
     is_selected: bool,
     /// It is made at the first selected member.
     plan: Option<Plan>,
@@ -79,7 +79,7 @@ impl Rounds<'_> {
                 _ if skips_trace => self.files.count_same(entry),
                 _ => {
                     let why = "the Git repository here differs from the stored one, and is only replaced as a whole: \
-                               name its .git folder, or restore to another place";
+                               name its whole folder, or restore to another place";
                     return Err(FileError::Unsupported(why.into()));
                 }
             },
@@ -93,9 +93,30 @@ impl Rounds<'_> {
         local.places.contains_key(key) && group.is_significant(key, entry.size)
     }
 
+    /// The outermost repository that a key is in. Replacing an ordinary `NAME.git` folder as a whole would remove the
+    /// files that the snapshot lacks, so such a folder counts only if the snapshot has a `HEAD` in it.
+    async fn repository_around(&mut self, key: &Bytes) -> Option<FileGroup> {
+        self.ordinary_folders.retain(|folder| key.starts_with(folder));
+        for group in FileGroup::repositories_around(key) {
+            if !group.is_bare() || self.repository.as_ref().is_some_and(|last| last.group == group) {
+                return Some(group);
+            }
+            if self.ordinary_folders.contains(group.root()) {
+                continue;
+            }
+            let head = [group.root(), REPOSITORY_HEAD.as_bytes()].concat();
+            // If that part of the tree cannot be read, it may be a repository.
+            if !matches!(Box::pin(self.reader.get(&head)).await, Ok(None)) {
+                return Some(group);
+            }
+            self.ordinary_folders.push(group.root().clone());
+        }
+        None
+    }
+
     /// Returns `None` outside a repository, and before the first selected member of one.
     async fn plan_for(&mut self, key: &Bytes, entry: &Entry, wanted: Wanted) -> Result<Option<Plan>, FileError> {
-        let Some(group @ FileGroup::Repository(_)) = FileGroup::of(key) else {
+        let Some(group) = self.repository_around(key).await else {
             self.repository = None;
             return Ok(None);
         };
