@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use potluck::session::{Session, Undo};
+use potluck::vault::entry::{Content, Entry};
+use potluck_engine::tasks::deletions::LargeDeletion;
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
+use potluck_node::store::ShardKey;
 use potluck_tests::cluster::quick;
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{self, newest, read, remove, store};
@@ -116,5 +119,74 @@ fn a_theft_recovery_revives_no_old_journal_and_keeps_the_thiefs_state_apart() {
         undo.deleted_since_ms = Some(0);
         session.undo(&session.past().await, &undo).await.unwrap();
         assert_eq!(listing(session).await, "a.db=2 b(newer).db=1 b(newer).db-wal=thief b.db=1");
+    });
+}
+
+#[test]
+fn a_bare_repository_is_a_group_and_no_file_of_a_namesake_is_dropped() {
+    with_vault(async |session| {
+        change(session, "a.git/HEAD=1 a.git/refs/main=1 b.git/Cargo.lock=1 b.git/index=1").await;
+        let since = moment(session).await;
+        change(session, "a.git/refs/main a.git/packed-refs=2 a.git/HEAD.lock=2 b.git/Cargo.lock=2 b.git/index=2").await;
+        undelete_since(session, since, Revert::Always).await.unwrap();
+        let files = "a(newer).git/HEAD=1 a(newer).git/packed-refs=2 a.git/HEAD=1 a.git/refs/main=1 \
+                     b(newer).git/Cargo.lock=2 b(newer).git/index=2 b.git/Cargo.lock=1 b.git/index=1";
+        assert_eq!(listing(session).await, files);
+    });
+}
+
+#[test]
+fn an_unchanged_repository_gets_its_index_and_its_empty_folders_back() {
+    with_vault(async |session| {
+        change(session, ".git/HEAD=1 .git/index=1 .git/index.lock=1").await;
+        let mut writer = session.writer().await.unwrap();
+        writer.put_entry(".git/refs/".into(), Entry::dir()).await.unwrap();
+        writer.commit().await.unwrap();
+        let since = moment(session).await;
+        change(session, ".git/index .git/index.lock .git/refs/").await;
+        assert_eq!(undelete_since(session, since, Revert::AfterMassRewrite).await.unwrap().files, 1);
+        assert_eq!(listing(session).await, ".git/HEAD=1 .git/index=1");
+        assert!(newest(session).await.unwrap().get(b".git/refs/").await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn the_readable_rest_of_a_group_comes_back_under_another_name() {
+    sim::run(seed(), NetConfig::homes(), seconds(3600), async |network| {
+        let (cluster, session) = vaults::founded(network, seed(), quick(), NODES, NODES).await;
+        store(&session, &BTreeMap::from([(".git/pack", vaults::noise(1, 100_000))])).await;
+        change(&session, ".git/HEAD=1").await;
+        let pack = newest(&session).await.unwrap().get(b".git/pack").await.unwrap().unwrap();
+        let Content::Chunks(chunks) = pack.content else { panic!("the pack has a chunk list") };
+        let stripe = chunks[0].pointer.sealed().unwrap().stripe;
+        for node in 0..NODES {
+            for held in cluster.store(node).held(&stripe) {
+                let shard = ShardKey { stripe, index: held.index };
+                assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
+            }
+        }
+        let since = moment(&session).await;
+        change(&session, ".git/HEAD .git/pack").await;
+        for _ in 0..2 {
+            assert!(undelete_since(&session, since, Revert::AfterMassRewrite).await.unwrap().unreadable > 0);
+            assert_eq!(listing(&session).await, ".git(incomplete)/HEAD=1");
+        }
+    });
+}
+
+#[test]
+fn rewritten_documents_that_raise_the_alarm_are_reverted() {
+    with_vault(async |session| {
+        let files = |count, ending, text| {
+            Vec::from_iter((0..count).map(|number| format!("{number}.{ending}={text}{ending}{number}"))).join(" ")
+        };
+        // The documents are less than a quarter of all files.
+        change(session, &format!("{} {}", files(100, "pdf", "old"), files(400, "rs", "old"))).await;
+        moment(session).await;
+        change(session, &files(100, "pdf", "encrypted")).await;
+        let now = session.state().await.unwrap();
+        let alarms = LargeDeletion::find(session, &session.past().await, &now).await.unwrap();
+        let undone = undelete_since(session, alarms[0].since_ms, Revert::AfterMassRewrite).await.unwrap();
+        assert_eq!((undone.reverted, undone.changed), (100, 0));
     });
 }

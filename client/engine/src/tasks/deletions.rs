@@ -125,7 +125,7 @@ impl LargeDeletion {
             }
         }
         let files = if after.files == 0 { (lost.loss.files + lost.ignored).min(MANY as u64) } else { lost.loss.files };
-        let is_rewrite = Loss { files: lost.rewritten, ..Loss::default() }.is_large(had);
+        let is_rewrite = lost.rewritten.is_large(had);
         let are_all_gone = (snapshots > 0 && new.is_empty()) || (files > 0 && after.files == 0);
         let is_large = are_all_gone || (snapshots > 1 && 2 * snapshots >= old.len() as u64) || lost.loss.is_large(had);
         Ok(Self {
@@ -186,8 +186,8 @@ async fn last_whole(session: &Session, past: &Past, mut whole: Sample) -> Result
 #[derive(Default)]
 struct LostFiles {
     loss: Loss,
-    /// Those of them that have other contents now.
-    rewritten: u64,
+    /// The part of the loss whose files have other contents now. The same rule judges both.
+    rewritten: Loss,
     /// The changed or deleted files that the rule does not count.
     ignored: u64,
     pictures: RewrittenPictures,
@@ -234,7 +234,8 @@ impl LostFiles {
                 if found.pictures.add(&key, old, new) && !counts_pictures {
                     continue;
                 }
-                found.rewritten += 1;
+                found.rewritten.files += 1;
+                found.rewritten.precious += u64::from(is_precious(&key));
             }
             for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MANY), -1)] {
                 let Some(entry) = entry else { continue };
@@ -248,7 +249,8 @@ impl LostFiles {
         let precious = balance.into_values().filter(|(_, was_precious)| *was_precious);
         found.loss.precious = precious.map(|(count, _)| count.max(0) as u64).sum();
         found.loss.files = with_unread(lost as u64);
-        found.rewritten = with_unread(found.rewritten.min(lost as u64));
+        found.rewritten.files = with_unread(found.rewritten.files.min(lost as u64));
+        found.rewritten.precious = found.rewritten.precious.min(found.loss.precious);
         Ok(found)
     }
 }

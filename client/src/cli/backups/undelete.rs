@@ -95,21 +95,26 @@ pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<Ex
     screen.remark(format!("Brought back: {snapshots} and {files}."))?;
     if undone.reverted > 0 {
         screen.remark(format!(
-            "Set back to {}: {}. The newer version of each is beside it, with '(newer)' in its name.",
+            "Reverted to {}: {}. The newer version of each is beside it, with '(newer)' in its name.",
             human::date(undone.state_ms),
             human::count(undone.reverted, "changed file")
         ))?;
     }
     if undone.older_copies > 0 {
         screen.remark(format!(
-            "Databases and Git repositories that have lost files: {}. The old state of each is beside it, with \
-             '(older)' in its name.",
-            undone.older_copies
+            "Files were missing from {}. The earlier state of each is back as a copy, with '(older)' in its name.",
+            count_groups(undone.older_copies)
+        ))?;
+    }
+    if undone.incomplete_copies > 0 {
+        screen.remark(format!(
+            "Only a part of {} can be read. That part is back as a copy, with '(incomplete)' in its name.",
+            count_groups(undone.incomplete_copies)
         ))?;
     }
     if undone.changed > 0 {
         screen.remark(format!(
-            "Left as they are: {}. To set them back too, run 'potluck undelete --since {} --revert'.",
+            "Left as they are: {}. To revert them too, run 'potluck undelete --since {} --revert'.",
             human::count(undone.changed, "changed file"),
             dates::exact(undone.state_ms)
         ))?;
@@ -123,4 +128,8 @@ pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<Ex
         ));
     }
     Ok(ExitCode::of_left_out(undone.unreadable))
+}
+
+fn count_groups(count: u64) -> String {
+    if count == 1 { "1 database or Git repository".into() } else { format!("{count} databases or Git repositories") }
 }

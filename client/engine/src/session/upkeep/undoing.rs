@@ -68,6 +68,8 @@ pub struct Undone {
     pub changed: u64,
     /// Databases and repositories that have lost files, and whose old state now stands beside them.
     pub older_copies: u64,
+    /// Databases and repositories that cannot be read completely, and whose readable files now stand beside them.
+    pub incomplete_copies: u64,
     /// Snapshots, files and parts of lists that were left out, because they cannot be read now.
     pub unreadable: u64,
 }
@@ -262,7 +264,7 @@ impl Undoing<'_> {
                 _ => {}
             }
         }
-        let if_changed = if self.reverts { IfChanged::Revert } else { IfChanged::KeepBoth };
+        let if_changed = if self.reverts { IfChanged::Revert } else { IfChanged::CopyOldStateBeside };
         for group in &groups {
             if self.is_rebased {
                 self.add_newer_group(group, &newer).await?;

@@ -1,7 +1,10 @@
-//! Brings a [file group](crate::file_group) back as it was at one moment, or not at all.
+//! Brings a [file group](crate::file_group) back as it was at one moment.
 //!
 //! A missing member is normal: SQLite deletes its journals, and Git packs its objects. So a group that still exists
-//! never gets single members back, unless that makes a repository exactly what it was.
+//! never gets single members back, unless that makes a repository exactly what it was. Of a state that cannot
+//! be read completely, the rest comes back under another name.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -17,7 +20,7 @@ pub(super) enum IfChanged {
     /// It gets the name back, and the newer state is kept beside it.
     Revert,
     /// It comes back beside the newer state, if that may have lost something.
-    KeepBoth,
+    CopyOldStateBeside,
     /// It stays in the history.
     Ignore,
 }
@@ -56,27 +59,46 @@ impl Undoing<'_> {
             return Ok(());
         };
         let differing = old.differing_keys(&current, older.keys());
-        if differing.is_empty() || !has_root(&old) {
+        if differing.is_empty() {
+            return self.add_insignificant_members(older, &old, &current).await;
+        }
+        if !group_exists(&old) {
             return Ok(());
         }
         let missing = differing.iter().filter(|key| current.significant_at(key).is_none()).count();
         let has_only_lost_members = missing == differing.len();
         let is_repository = matches!(group, FileGroup::Repository(_));
-        if !has_root(&current) || (is_repository && has_only_lost_members) {
-            if self.is_group_whole(older, &old).await {
+        if !group_exists(&current) || (is_repository && has_only_lost_members) {
+            if self.is_readable_or_salvage(older, &old, &current).await? {
                 self.replace_group(&current, &old).await?;
                 self.done.files += missing as u64;
             }
         } else if if_changed == IfChanged::Revert {
-            if self.is_group_whole(older, &old).await {
+            if self.is_readable_or_salvage(older, &old, &current).await? {
                 self.replace_group(&current, &old).await?;
                 self.done.reverted += differing.len() as u64;
             }
-        } else if if_changed == IfChanged::KeepBoth {
+        } else if if_changed == IfChanged::CopyOldStateBeside {
             self.done.changed += (differing.len() - missing) as u64;
             let may_have_lost_data = has_only_lost_members || (is_repository && missing > 0);
-            if may_have_lost_data && self.is_group_whole(older, &old).await {
+            if may_have_lost_data && self.is_readable_or_salvage(older, &old, &current).await? {
                 self.done.older_copies += u64::from(self.place_beside(&old, "older").await? == Placement::New);
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes a group whose significant members are unchanged. Git needs its index, and even an empty `refs/`.
+    async fn add_insignificant_members(
+        &mut self,
+        older: &Reader,
+        old: &GroupState,
+        current: &GroupState,
+    ) -> Result<(), SessionError> {
+        for (key, entry) in &old.members {
+            let is_wanted = !current.members.contains_key(key) && !old.group.is_reader_trace(key, entry.size);
+            if is_wanted && self.add(older, key, entry.clone()).await? {
+                self.done.files += u64::from(!key.ends_with(b"/"));
             }
         }
         Ok(())
@@ -84,7 +106,7 @@ impl Undoing<'_> {
 
     /// Adds the state that `newer` has of a group, to a writer that has begun with the old state.
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
-        let (Ok(mut new), Ok(old)) = (newer.group_state(group).await, self.writer.group_state(group).await) else {
+        let (Ok(new), Ok(old)) = (newer.group_state(group).await, self.writer.group_state(group).await) else {
             self.done.unreadable += 1;
             return Ok(());
         };
@@ -97,11 +119,7 @@ impl Undoing<'_> {
             return Ok(());
         }
         let members = new.members.len();
-        for (key, entry) in std::mem::take(&mut new.members) {
-            if self.is_whole(newer, &entry).await {
-                new.members.insert(key, entry);
-            }
-        }
+        let new = self.readable_part(newer, &new).await;
         if old.is_empty() && new.members.len() == members {
             return self.replace_group(&old, &new).await;
         }
@@ -109,21 +127,44 @@ impl Undoing<'_> {
         self.place_beside(&new, "newer").await.map(drop)
     }
 
-    async fn is_group_whole(&mut self, reader: &Reader, state: &GroupState) -> bool {
-        for entry in state.members.values() {
-            if !self.is_whole(reader, entry).await {
-                return false;
+    async fn readable_part(&mut self, reader: &Reader, state: &GroupState) -> GroupState {
+        let mut members = BTreeMap::new();
+        for (key, entry) in &state.members {
+            if self.is_whole(reader, entry).await {
+                members.insert(key.clone(), entry.clone());
             }
         }
-        true
+        GroupState { group: state.group.clone(), members }
+    }
+
+    /// Whether all of the `old` state can be read. If not, its readable members are copied beside the group, unless the
+    /// `current` state has them all. They never get the group's name, under which a program would take them for whole.
+    async fn is_readable_or_salvage(
+        &mut self,
+        older: &Reader,
+        old: &GroupState,
+        current: &GroupState,
+    ) -> Result<bool, SessionError> {
+        let readable = self.readable_part(older, old).await;
+        if readable.members.len() == old.members.len() {
+            return Ok(true);
+        }
+        if !self.is_subset(&readable, current) {
+            let placement = self.place_beside(&readable, "incomplete").await?;
+            self.done.incomplete_copies += u64::from(placement == Placement::New);
+        }
+        Ok(false)
+    }
+
+    /// Whether `whole` has each significant member of `part` with the same contents.
+    fn is_subset(&self, part: &GroupState, whole: &GroupState) -> bool {
+        part.significant()
+            .all(|(key, entry)| whole.members.get(key).is_some_and(|other| self.session.same_content(entry, other)))
     }
 
     /// Gives `wanted` the group's name. The `current` state is kept beside it, unless `wanted` includes it.
     async fn replace_group(&mut self, current: &GroupState, wanted: &GroupState) -> Result<(), SessionError> {
-        let is_included = current
-            .significant()
-            .all(|(key, entry)| wanted.members.get(key).is_some_and(|other| self.session.same_content(entry, other)));
-        if !is_included && self.place_beside(current, "newer").await? == Placement::NoName {
+        if !self.is_subset(current, wanted) && self.place_beside(current, "newer").await? == Placement::NoName {
             return Ok(());
         }
         for key in current.members.keys() {
@@ -189,7 +230,7 @@ enum Placement {
 }
 
 /// Whether the database file exists, or anything significant of the repository.
-fn has_root(state: &GroupState) -> bool {
+fn group_exists(state: &GroupState) -> bool {
     match &state.group {
         FileGroup::Database(database) => state.members.contains_key(database),
         FileGroup::Repository(_) => !state.is_empty(),
