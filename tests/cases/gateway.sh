@@ -81,6 +81,23 @@ case_limited_keys_change_nothing() {
     changes_nothing
 }
 
+case_an_append_only_key_repairs_a_lost_file_and_harms_no_intact_one() {
+    gateway
+    head -c 12M /dev/urandom >good
+    signed 200 PUT "$s3/box"
+    signed 200 PUT "$s3/box/lost" -T good
+    signed 200 PUT "$s3/box/repaired" -H 'x-amz-copy-source: box/lost'
+    dd if=/dev/urandom of="$(find node1 -type f -size +11M)" bs=1M seek=3 count=6 conv=notrunc
+    # The node notices the damage when it is read.
+    ends 5 potluck get box/lost fetched
+    key adding --append-only
+    signed 200 PUT "$s3/box/repaired" -T good -H 'x-amz-meta-added: later'
+    signed 200 PUT "$s3/box/repaired" -H 'x-amz-copy-source: box/lost'
+    potluck cat box/repaired | cmp - good
+    signed 206 GET "$s3/box/repaired" --range 0-0
+    never_says x-amz-meta-added
+}
+
 case_only_whole_and_right_files_are_stored() {
     gateway
     signed 200 PUT "$s3/box"

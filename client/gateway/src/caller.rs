@@ -127,11 +127,14 @@ impl Caller {
         self.needs(if is_restics(path, "locks") { Rights::AppendOnly } else { Rights::ReadWrite })
     }
 
-    /// Puts an entry. A key that only adds may repeat itself, and fill an empty file, as Finder does.
+    /// Puts an entry. A key that only adds may fill an empty file, as Finder does. It may also send the same bytes
+    /// again, which changes nothing unless the cluster has lost them.
     pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> Outcome {
         if let Err(refusal) = self.needs(Rights::ReadWrite) {
             match change.get(&key).await? {
-                Some(old) if self.objects().session().same_content(&old, &entry) => return Ok(()),
+                Some(old) if self.objects().session().same_content(&old, &entry) => {
+                    return Ok(change.repair(key, entry).await?);
+                }
                 Some(old) if old.size > 0 => return Err(refusal),
                 _ => {}
             }

@@ -114,6 +114,20 @@ impl Writer {
         has_lost
     }
 
+    /// Whether the nodes that are up can serve all of a file. This writer's own new stripes count as readable.
+    pub(super) async fn is_readable(&self, file: &Entry) -> bool {
+        let mut references = References::of(file);
+        let mut stripes = BTreeSet::new();
+        loop {
+            match references.next_new(&self.upload, &self.session.inner.keys, |_, _| false).await {
+                Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
+                Ok(None) => break,
+                Err(_) => return false,
+            }
+        }
+        self.session.cluster().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
+    }
+
     /// Opens the index for the newest sweep. Returns the stripes of interrupted uploads that the nodes have proved.
     pub(in crate::session) async fn open_index(&mut self) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
         self.upload.write_to_catalog();

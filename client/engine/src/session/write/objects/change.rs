@@ -96,6 +96,20 @@ impl Change {
         })
     }
 
+    /// Points the file at `key` to the chunks of `copy`, if that has the same bytes and is the only one of the two that
+    /// can be read. The file keeps its metadata.
+    pub fn repair(&mut self, key: Bytes, copy: Entry) -> Outcome<'_, ()> {
+        Box::pin(async move {
+            let writer = &self.turn.shift.writer;
+            let Some(old) = writer.get(&key).await? else { return Ok(()) };
+            let is_other_copy = old.content != copy.content && writer.session.same_content(&old, &copy);
+            if is_other_copy && !writer.is_readable(&old).await && writer.is_readable(&copy).await {
+                self.set(key, Some(Entry { content: copy.content, ..old }))?;
+            }
+            Ok(())
+        })
+    }
+
     /// Removes the entry at exactly this key.
     pub fn remove(&mut self, key: Bytes) -> Result<(), ObjectError> {
         path::check_key(&key).map_err(SessionError::from)?;
