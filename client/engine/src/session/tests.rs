@@ -32,6 +32,7 @@ pub(crate) mod losses;
 mod reading;
 mod records;
 mod restoring;
+mod reuse;
 mod together;
 
 /// Three nodes, of which two are a quorum, and a device.

@@ -59,6 +59,8 @@ pub(crate) struct State {
     pub(crate) checks: usize,
     /// Requests for shards.
     pub(crate) gets: usize,
+    /// Requests to list the shards of some stripes.
+    pub(crate) listings: usize,
     /// Shards refused temporarily.
     pub(crate) put_off: usize,
     /// The newest sweep that it says it follows, and the stripe with its list.
@@ -118,7 +120,8 @@ impl Fake {
                 self.get(&call)
             }
             request::Kind::HaveShards(call) => {
-                let state = self.state();
+                let mut state = self.state();
+                state.listings += 1;
                 let holding = |stripe: &Bytes| {
                     let stripe = StripeId::from_slice(stripe).unwrap();
                     let held = state.shards.keys().filter(|(held, _)| *held == stripe);

@@ -25,7 +25,7 @@ impl Setup {
         (reader, used)
     }
 
-    fn lose_stripes(&self, lost: &BTreeSet<StripeId>) {
+    pub(super) fn lose_stripes(&self, lost: &BTreeSet<StripeId>) {
         assert!(!lost.is_empty() && lost.is_subset(&stripes(&self.world)));
         for (_, fake) in self.world.nodes.values() {
             fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));

@@ -3,8 +3,10 @@
 //! The chunk index and a file's previous version only say that a chunk was stored once. The bytes at hand may be the
 //! last copy, and their owner may delete them as soon as the upload succeeds. So a chunk is stored again unless its
 //! stripe is readable right now, even if the missing nodes may return.
+//!
+//! An upload that meets one stored stripe usually meets many, so each request also covers those that may come next.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,6 +19,7 @@ use super::destination::Destination;
 use super::intake::Named;
 use super::sealers::{Sealed, Sealers};
 use crate::cluster::Cluster;
+use crate::cluster::missing::ASKED_AT_ONCE;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
@@ -59,21 +62,46 @@ pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync)
 
 impl Sealers {
     /// Whether a known chunk can be read. If not, the upload no longer deduplicates against its stripe.
-    pub(super) async fn may_reuse(&self, cluster: &Cluster, chunk: &ChunkRef, placed: PlacedStripes<'_>) -> bool {
+    pub(super) async fn confirm_readable(
+        &self,
+        cluster: &Cluster,
+        chunk: &ChunkRef,
+        placed: PlacedStripes<'_>,
+    ) -> bool {
         // A stripe that is still on its way either arrives or fails the upload.
         let Ok(pointer) = chunk.pointer.resolve(placed) else { return true };
         if !self.lost.contains(&pointer.stripe) {
             if self.confirmed.contains(&pointer.stripe) {
                 return true;
             }
-            if Box::pin(cluster.missing_among_present(&[pointer.stripe])).await.stripes.is_empty() {
-                self.confirmed.insert(pointer.stripe);
+            let asked = self.with_likely_successors(pointer.stripe);
+            let missing = Box::pin(cluster.missing_among_present(&asked)).await.stripes;
+            // The other missing stripes do not count as lost yet: their nodes may be back before they are needed.
+            for stripe in asked.iter().filter(|stripe| !missing.contains_key(stripe)) {
+                self.confirmed.insert(*stripe);
+            }
+            if !missing.contains_key(&pointer.stripe) {
                 return true;
             }
             self.lost.extend([pointer.stripe]);
         }
         self.known.lock().remove(&chunk.id);
         false
+    }
+
+    /// A stripe, and unconfirmed ones that fit in the same request: first those of the files' previous versions, then
+    /// those that the index has after it.
+    fn with_likely_successors(&self, stripe: StripeId) -> Vec<StripeId> {
+        let remembered: BTreeSet<StripeId> =
+            self.known.lock().values().filter_map(|(pointer, _)| Some(pointer.sealed().ok()?.stripe)).collect();
+        let indexed = self.index.get().map(|index| index.stripes_after(&stripe)).unwrap_or_default();
+        let mut asked = BTreeSet::from([stripe]);
+        for next in remembered.into_iter().chain(indexed) {
+            if asked.len() < ASKED_AT_ONCE && !self.confirmed.contains(&next) && !self.lost.contains(&next) {
+                asked.insert(next);
+            }
+        }
+        Vec::from_iter(asked)
     }
 
     /// Replaces a duplicate that cannot be read by another copy, or seals its bytes as a new chunk.
@@ -85,7 +113,7 @@ impl Sealers {
     ) -> Result<Sealed, SessionError> {
         // Each round rules out one of the stripes that have the chunk.
         while let Sealed::Known { chunk, plain } = &sealed
-            && !self.may_reuse(&destination.cluster, chunk, placed).await
+            && !self.confirm_readable(&destination.cluster, chunk, placed).await
         {
             let sealers = self.clone();
             let named = Named { id: chunk.id, plain: plain.clone() };

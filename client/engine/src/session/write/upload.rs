@@ -466,7 +466,7 @@ impl Upload {
         };
         // An equal chunk may have been packed since this one was sealed.
         if let Some(known) = self.sealers.just_known(&new.id)
-            && self.sealers.may_reuse(&self.destination.cluster, &known, &placed).await
+            && self.sealers.confirm_readable(&self.destination.cluster, &known, &placed).await
         {
             self.doubted |= self.swept;
             return Ok(known);

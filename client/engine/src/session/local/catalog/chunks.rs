@@ -31,6 +31,9 @@ const RECENT: usize = 200_000;
 const SORTED: usize = 1 << 20;
 const ROWS: usize = 50_000;
 
+/// Most packs that [`Index::stripes_after`] looks at, which keeps it to about a millisecond.
+const LOOKAHEAD_PACKS: i64 = 2048;
+
 /// Why a stripe was alive when its chunks were entered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Basis {
@@ -205,6 +208,21 @@ impl Index {
     /// The stripes that hold its chunks.
     pub(in crate::session) fn stripes(&self) -> BTreeSet<StripeId> {
         self.stripes_of("packs")
+    }
+
+    /// Some of the stripes that were entered after this one, in that order. Data that is stored a second time tends to
+    /// come in the same order.
+    pub(in crate::session) fn stripes_after(&self, stripe: &StripeId) -> Vec<StripeId> {
+        let sql = "SELECT id FROM (
+                SELECT pack, stripe FROM packs
+                WHERE role = ?1 AND pack > (SELECT min(pack) FROM packs WHERE stripe = ?2 AND role = ?1)
+                ORDER BY pack LIMIT ?3
+            ) JOIN stripes USING (stripe) GROUP BY stripe ORDER BY min(pack)";
+        let found = self.catalog.read(|connection| {
+            let mut query = connection.prepare_cached(sql)?;
+            query.query_map([self.role, short(stripe), LOOKAHEAD_PACKS], |row| row.get(0).map(StripeId))?.collect()
+        });
+        found.unwrap_or_default()
     }
 
     /// The stripes that were stored after the last commit. Nobody would have missed them.
