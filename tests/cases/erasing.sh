@@ -55,6 +55,8 @@ case_one_computer_is_chosen_and_other_choices_are_refused() {
     ends 2 potluck forget --erase f/private latest
     ends 2 potluck forget --erase f/private --keep-last 1
     ends 2 potluck forget --erase /
+    ends 3 potluck forget --erase f/private/diary --host typo
+    says 'no backup of typo has'
     potluck forget --erase f/private/diary --host desk
     ends 0 potluck forget --erase f/private/diary --dry-run
     says '1 backup of laptop'
@@ -77,6 +79,7 @@ case_what_only_another_computer_had_stays_until_it_is_named() {
     films() { potluck ls -R --snapshot latest "$here/f/films" | sed -n 's|.*/films/\(.*[^/]\)$|\1|p' | xargs; }
 
     ends 0 potluck forget --erase f/films
+    says 'removed from the backups, except'
     says 'backups of laptop keep 4 files'
     says 'again with --host laptop'
     never_says 'No backup has|No other file'

@@ -126,7 +126,7 @@ impl<'a> Erasing<'a> {
                 format!("No backup{whose} has {name} any more."),
             )
         } else {
-            Message::plain(format!("{name} is removed from this computer's backups."))
+            Message::plain(format!("{name} is removed from the backups, except for what only other computers had."))
         }];
         said.extend(self.name_kept_files().map(Message::plain));
         said.extend(self.name_other_places().into_iter().map(Message::plain));

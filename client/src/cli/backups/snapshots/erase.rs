@@ -50,6 +50,7 @@ pub(super) async fn erase(
 ) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let session = context.open().await?;
+    let of_host = host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
     // A link stays a link, but a backup has resolved the folders above it.
     let [written, _] = absolute(&expanded(typed.into()));
     let above = written.parent().and_then(|above| potluck_proto::os::canonical(above).ok());
@@ -66,7 +67,7 @@ pub(super) async fn erase(
         let text = match &advice {
             Some(advice) => format!("nothing was erased, as no backup of this computer has {name}, and {advice}"),
             None => format!(
-                "no backup has {name}: 'potluck find NAME' looks for a name. If a forgotten backup has it, \
+                "no backup{of_host} has {name}: 'potluck find NAME' looks for a name. If a forgotten backup has it, \
                  'potluck prune --now --max-unused 0' ends that"
             ),
         };
