@@ -129,7 +129,7 @@ case_the_last_changes_of_a_file_group_come_as_a_whole() {
     same "$(at kate sqlite3 Docs/notes.db 'select * from t')" 1
     same "$(ls home/kate/From*/Docs)" both
     # Only a whole repository is put aside.
-    deleted=$(find "$here"/home/kate/From*/Deleted* -name .git)
+    deleted=$(find "$here/home/kate/From"*/Deleted* -name .git)
     [[ $deleted == */gone/.git ]]
     same "$(history_of "${deleted%/.git}") $(history_of Docs/new)" 'first first'
     same "$(cd home/kate/Docs && echo [a-z]*/)" 'both/ deleted/ new/ ours/ theirs/'

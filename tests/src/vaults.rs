@@ -9,9 +9,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use potluck::session::objects::{ObjectError, Objects, Uploaded};
 use potluck::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
+use potluck::vault::entry::Content;
 use potluck::vault::keyfile::Protection;
 use potluck::vault::path;
 use potluck_node::config::Settings;
+use potluck_node::store::ShardKey;
 use potluck_proto::stripe::Scheme;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -186,4 +188,17 @@ pub async fn name(objects: &Objects, name: &str, file: Uploaded) -> Result<(), O
     let entry = change.take(file).await?;
     let put = change.put(name.to_owned().into(), entry).await;
     change.end(put).await
+}
+
+/// Damages every shard of the stripe with a small file's first chunk, and lets the nodes notice.
+pub async fn lose_file(cluster: &SimCluster, session: &Session, name: &str) {
+    let entry = newest(session).await.unwrap().get(name.as_bytes()).await.unwrap().unwrap();
+    let Content::Chunks(chunks) = entry.content else { panic!("{name} is inline, or has a chunk list") };
+    let stripe = chunks[0].pointer.sealed().unwrap().stripe;
+    for node in 0..cluster.len() {
+        for held in cluster.store(node).held(&stripe) {
+            let shard = ShardKey { stripe, index: held.index };
+            assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
+        }
+    }
 }

@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::vault::path;
-
 /// What SQLite appends to a database's name for the write-ahead log, and for the rollback journal.
 pub(crate) const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
 
@@ -81,7 +79,8 @@ impl FileGroup {
 
     /// Whether it is a `NAME.git` folder: a bare repository, or an ordinary folder that is named like one.
     pub(crate) fn is_bare(&self) -> bool {
-        matches!(self, Self::Repository(root) if !is_git_dir_name(path::name(root)))
+        let Self::Repository(root) = self else { return false };
+        !root.rsplit(|byte| *byte == b'/').nth(1).is_some_and(is_git_dir_name)
     }
 
     /// The key of the database file or of the repository's folder. Every member's key begins with it.

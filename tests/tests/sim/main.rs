@@ -24,7 +24,6 @@ mod sleep;
 mod theft;
 mod time_left;
 mod transport;
-mod undo;
 mod vault;
 mod waiting;
 

@@ -6,9 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use potluck::session::Session;
 use potluck::session::objects::{Notes, ObjectError, Objects, Uploaded};
-use potluck::vault::entry::Content;
 use potluck_node::config::Settings;
-use potluck_node::store::ShardKey;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::homes::{Homes, between};
@@ -207,15 +205,7 @@ fn bytes_whose_stripes_were_just_lost_are_stored_again() {
         let files = BTreeMap::from([("large", noise(1, 1_500_000)), ("small", noise(2, 100_000))]);
         for (key, bytes) in &files {
             put(&objects, key, bytes).await.unwrap();
-            let entry = vaults::newest(&other).await.unwrap().get(key.as_bytes()).await.unwrap().unwrap();
-            let Content::Chunks(chunks) = entry.content else { panic!("{key} has a chunk list") };
-            let stripe = chunks[0].pointer.sealed().unwrap().stripe;
-            for node in 0..NODES {
-                for held in cluster.store(node).held(&stripe) {
-                    let shard = ShardKey { stripe, index: held.index };
-                    assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
-                }
-            }
+            vaults::lose_file(&cluster, &other, key).await;
             put(&objects, key, bytes).await.unwrap();
         }
         compare(&other, &files).await;

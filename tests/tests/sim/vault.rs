@@ -1,5 +1,7 @@
 //! A vault on the simulated network: join, put, loss, partition, kill m, repair, read; two writers; a new replica list.
 
+mod undo;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -109,6 +109,12 @@ async fn candidates(
     Ok(all)
 }
 
+fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern> {
+    // The root has no entry that a pattern could match.
+    let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
+    Pattern::arguments(&Vec::from_iter(include.into_iter().chain(exclude).map(rooted)))
+}
+
 pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
@@ -139,10 +145,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         above = crate::vault::path::dir(names::stored(&target))?;
     }
     let includes = !args.include.is_empty();
-    // The root has no entry that a pattern could match.
-    let rooted = |pattern: String| if pattern == "/" { "/*".into() } else { pattern };
-    let written = Pattern::arguments(&args.include.into_iter().chain(args.exclude).map(rooted).collect::<Vec<_>>());
-    let patterns = Patterns::new(written, &kept.snapshot.paths, false)?;
+    let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &kept.snapshot.paths, false)?;
     let selection = Selection::new(&kept.snapshot, found).filter(&reader, patterns, includes).await?;
     let total = if context.screen.measures() { selection.size(&reader).await? } else { 0 };
     let console = Console::new(context.screen, Job::Restore { dry_run: args.dry_run }, total);
@@ -168,10 +171,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
         tell_of_others(context.screen, &all, kept, &args.paths);
     }
     if !stats.any_wanted && stats.left_out == 0 && !selection.patterns().is_empty() {
-        let id = short(&kept.id);
-        return Err(
-            Missing(format!("nothing was restored: 'potluck ls -R --snapshot {id}' shows what there is")).into()
-        );
+        let text = format!("nothing was restored: 'potluck ls -R --snapshot {}' shows what there is", short(&kept.id));
+        return Err(Missing(text).into());
     }
     if context.screen.json {
         let not_set = stats.metadata_errors.0.iter().map(|(kind, (count, ..))| (kind.replace(' ', "_"), count));

@@ -6,14 +6,10 @@
 //!
 //! An upload that meets one stored stripe usually meets many, so each request also covers those that may come next.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use potluck_proto::id::StripeId;
-use potluck_proto::sync::Mutex;
-use tokio::time::Instant;
 
 use super::destination::Destination;
 use super::intake::Named;
@@ -23,39 +19,6 @@ use crate::cluster::missing::ASKED_AT_ONCE;
 use crate::session::SessionError;
 use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
-
-/// How long the nodes' answer about a stripe counts. A gateway's writer lives much longer.
-const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(10);
-
-/// Most stripes whose confirmations are remembered.
-const CONFIRMATION_LIMIT: usize = 4096;
-
-/// The stripes that the nodes have recently confirmed as readable.
-#[derive(Default)]
-pub(super) struct ConfirmedStripes {
-    confirmed_at: Mutex<HashMap<StripeId, Instant>>,
-    trusts_all: AtomicBool,
-}
-
-impl ConfirmedStripes {
-    /// Counts every stripe as confirmed, apart from those that the writer knows to be lost.
-    pub(super) fn trust_all(&self) {
-        self.trusts_all.store(true, Ordering::Relaxed);
-    }
-
-    fn contains(&self, stripe: &StripeId) -> bool {
-        let is_recent = |confirmed: &Instant| confirmed.elapsed() < CONFIRMATION_LIFETIME;
-        self.trusts_all.load(Ordering::Relaxed) || self.confirmed_at.lock().get(stripe).is_some_and(is_recent)
-    }
-
-    fn insert(&self, stripe: StripeId) {
-        let mut confirmed_at = self.confirmed_at.lock();
-        if confirmed_at.len() >= CONFIRMATION_LIMIT {
-            confirmed_at.clear();
-        }
-        confirmed_at.insert(stripe, Instant::now());
-    }
-}
 
 /// Gives the id of one of the upload's own stripes by its sequence number, once that stripe is on the nodes.
 pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync);

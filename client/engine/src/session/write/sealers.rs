@@ -2,15 +2,17 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::Executor;
+use tokio::time::Instant;
 
 use super::intake::{self, Begun, Intake, Named};
-use super::reuse::ConfirmedStripes;
 use crate::session::SessionError;
 use crate::session::local::catalog::chunks::Index;
 use crate::session::local::disk_cache::Route;
@@ -27,6 +29,12 @@ const KNOWN: usize = 1 << 16;
 
 /// Most idle sealers kept for reuse.
 const SEALERS: usize = 8;
+
+/// How long the nodes' answer about a stripe counts. A gateway's writer lives much longer.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(10);
+
+/// Most stripes whose confirmations are remembered.
+const CONFIRMATION_LIMIT: usize = 4096;
 
 /// Stripes that cannot be read. A writer stores their chunks again, even if the index or an older version has them.
 #[derive(Default)]
@@ -47,6 +55,33 @@ impl LostStripes {
 
     pub(super) fn has(&self, chunk: &ChunkRef) -> bool {
         matches!(&chunk.pointer.stripe, StripeRef::Sealed(stripe) if self.contains(stripe))
+    }
+}
+
+/// The stripes that the nodes have recently confirmed as readable.
+#[derive(Default)]
+pub(super) struct ConfirmedStripes {
+    confirmed_at: Mutex<HashMap<StripeId, Instant>>,
+    trusts_all: AtomicBool,
+}
+
+impl ConfirmedStripes {
+    /// Counts every stripe as confirmed, apart from those that the writer knows to be lost.
+    pub(super) fn trust_all(&self) {
+        self.trusts_all.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn contains(&self, stripe: &StripeId) -> bool {
+        let is_recent = |confirmed: &Instant| confirmed.elapsed() < CONFIRMATION_LIFETIME;
+        self.trusts_all.load(Ordering::Relaxed) || self.confirmed_at.lock().get(stripe).is_some_and(is_recent)
+    }
+
+    pub(super) fn insert(&self, stripe: StripeId) {
+        let mut confirmed_at = self.confirmed_at.lock();
+        if confirmed_at.len() >= CONFIRMATION_LIMIT {
+            confirmed_at.clear();
+        }
+        confirmed_at.insert(stripe, Instant::now());
     }
 }
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use potluck::session::{Session, Undo};
-use potluck::vault::entry::{Content, Entry};
+use potluck::vault::entry::Entry;
 use potluck_engine::tasks::deletions::LargeDeletion;
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
-use potluck_node::store::ShardKey;
 use potluck_tests::cluster::quick;
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{self, newest, read, remove, store};
@@ -156,15 +155,7 @@ fn the_readable_rest_of_a_group_comes_back_under_another_name() {
         let (cluster, session) = vaults::founded(network, seed(), quick(), NODES, NODES).await;
         store(&session, &BTreeMap::from([(".git/pack", vaults::noise(1, 100_000))])).await;
         change(&session, ".git/HEAD=1").await;
-        let pack = newest(&session).await.unwrap().get(b".git/pack").await.unwrap().unwrap();
-        let Content::Chunks(chunks) = pack.content else { panic!("the pack has a chunk list") };
-        let stripe = chunks[0].pointer.sealed().unwrap().stripe;
-        for node in 0..NODES {
-            for held in cluster.store(node).held(&stripe) {
-                let shard = ShardKey { stripe, index: held.index };
-                assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
-            }
-        }
+        vaults::lose_file(&cluster, &session, ".git/pack").await;
         let since = moment(&session).await;
         change(&session, ".git/HEAD .git/pack").await;
         for _ in 0..2 {
