@@ -2,8 +2,8 @@
 //!
 //! SQLite holds the database open, but creates, opens and deletes its journals by name. If those names led to the other
 //! computer's files, it would delete that computer's log, or store a log beside a database that it does not belong to.
-//! So while the database is open, the view *retains* all members of its group as they were. They are only in memory, and
-//! are staged when a program changes one of them. The commit then decides about the group as about any other.
+//! So while the database is open, the view *retains* all members of its group as they were. They are only in memory,
+//! and are staged when a program changes one of them. The commit then decides about the group as about any other.
 
 use std::collections::BTreeSet;
 use std::io;
