@@ -28,6 +28,7 @@ use tokio::time::MissedTickBehavior;
 pub use self::control::{Report, Request};
 pub use self::error::MountError;
 pub use self::kernel::{Flags, Mountpoint, Occupant};
+pub(crate) use self::leftovers::upload_to_successor;
 pub use self::leftovers::{upload, upload_accepting_loss};
 pub use self::news::News;
 pub(crate) use self::news::amount;

@@ -65,6 +65,7 @@ case_a_working_day_on_a_train() {
 case_upkeep_while_the_mount_is_off_takes_no_names_and_no_cached_file() {
     vault
     second_device
+    potluck vault join "$(potluck device add night -q)" --home keys/default/nightly --no-passphrase
     mkdir f/unvisited
     seq 3000 | split -l1 -a4 - f/unvisited/
     noise 9M >f/film
@@ -72,18 +73,143 @@ case_upkeep_while_the_mount_is_off_takes_no_names_and_no_cached_file() {
     other potluck put -qr f d
     mounted m
     cmp f/film m/d/film
-    eventually test -s keys/default/cache/offline
+    eventually test -s keys/default/cache/durable-heads
     unmounted m
     other potluck put -q junk d/junk
     other potluck rm -r d/junk d/unvisited/aaaa
     other potluck prune -q --now --max-unused 0
-    # This computer's nightly work follows the sweep too.
-    potluck prune -q
+    # This computer's nightly work follows the sweep too. A backup-only device leaves the offline state as it is.
+    potluck backup -q junk --home keys/default/nightly
     line_goes
     mounted m
     same "$(find m/d/unvisited -type f | wc -l)" 3000
     echo new >m/d/unvisited/new
     cmp f/film m/d/film
+}
+
+case_every_commit_of_this_computer_is_shown_offline() {
+    vault
+    second_device
+    mounted m --cache-size 20MB
+    noise 300k | tee thesis >m/thesis
+    echo old >m/removed
+    remounted m --cache-size 20MB
+    busy m
+    noise 300k | tee -a thesis >>m/thesis
+    rested
+    killed m
+    potluck mount --flush
+    mkdir f/theirs
+    seq 3000 | split -l1 -a4 - f/theirs/
+    other potluck put -qr f/theirs theirs
+    # A computer that has never mounted keeps no offline state.
+    [ ! -e other/default/cache ]
+    echo note | potluck put -q - note
+    potluck rm removed
+    line_goes
+    mounted m --cache-size 20MB
+    cmp thesis m/thesis
+    holds m/note note
+    [ ! -e m/removed ]
+    same "$(find m/theirs -type f | wc -l)" 3000
+}
+
+# The power cut takes back all of the catalog and the cache since the first mount, apart from the newest heads.
+case_after_a_power_cut_a_mount_starts_from_the_last_durable_state() {
+    vault
+    mounted m
+    noise 300k | tee thesis >m/thesis
+    unmounted m
+    mkdir durable
+    cp -a keys/default/{cache,catalog} durable
+    mounted m
+    echo milk >m/list
+    potluck mount --flush
+    line_goes
+    echo idea >m/staged
+    sync m/staged
+    killed m
+    cp keys/default/cache/heads durable/cache
+    rm -r keys/default/{cache,catalog}
+    mv durable/* keys/default
+    mounted m
+    cmp thesis m/thesis
+    holds m/staged idea
+    echo more >>m/staged
+    line_returns
+    eventually potluck mount --flush
+    stored list milk
+    same "$(potluck cat staged | xargs)" 'idea more'
+}
+
+has_empty_trash() { potluck node status --data node1 --json | grep '"trash_bytes": 0'; }
+
+case_staged_changes_outlast_a_prune_of_their_base() {
+    needs sqlite3
+    export POTLUCK_TRASH_TIME=1s
+    vault
+    second_device
+    mounted m
+    noise 20M | tee diary >m/diary
+    sqlite3 m/base 'pragma journal_mode = persist; create table t (a); insert into t values (randomblob(9000))'
+    potluck mount --flush
+    busy m
+    echo more | tee -a diary >>m/diary
+    sqlite3 m/base 'pragma journal_mode = persist; insert into t values (1)'
+    rested
+    killed m
+    other potluck rm diary
+    other potluck prune -q --now --max-unused 0
+    # This computer advances its offline state, and follows the sweep.
+    echo note | potluck put -q - note
+    potluck prune -q --now --max-unused 0
+    eventually has_empty_trash
+    potluck mount --flush
+    other potluck cat diary | cmp - diary
+    same "$(potluck ls | grep -c conflict)" 0
+}
+
+case_staged_changes_follow_a_move_to_new_words() {
+    needs sqlite3
+    vault
+    second_device
+    mkdir -p f/album f/gone
+    for name in album/photo gone/file uncached lost removed kept; do noise 300k >"f/$name"; done
+    potluck put -qr f d
+    other mounted m
+    noise 300k | tee both >m/both
+    sqlite3 m/base 'pragma journal_mode = persist; create table t (a)'
+    other potluck mount --flush
+    busy m
+    echo mine | tee -a both f/uncached m/d/uncached m/d/lost >>m/both
+    sqlite3 m/base 'pragma journal_mode = persist; insert into t values (1)'
+    mv m/d/album m/d/renamed
+    rm -r m/d/{gone,removed,kept}
+    ln -s both m/link
+    rested
+    killed m
+    for name in both d/kept d/lost base-journal; do echo theirs | potluck put -q - $name; done
+    potluck vault create "$(potluck node invite --data node1 --vault)" --name new --no-passphrase --sheet new.txt
+    potluck vault move --to new --yes
+    ends 4 other potluck mount --flush
+    # Another vault does not get the changes.
+    potluck vault create "$(potluck node invite --data node1 --vault)" --name work --no-passphrase --sheet work.txt
+    other potluck vault join "$(potluck device add other --vault work --may everything -q)" --name work --no-passphrase
+    ends 4 other potluck mount --flush
+    potluck device add other --vault new --may everything -q >token
+    ends 0 other potluck vault join - --name new --no-passphrase <token
+    says 'unchanged parts of d/lost are neither'
+    ends 0 other potluck mount --flush --accept-loss
+    says 'd/lost.* is uploaded with zeros'
+    same "$(other potluck mount --status --json)" ''
+    mounted n --vault new
+    cmp f/uncached n/d/uncached
+    cmp f/album/photo n/d/renamed/photo
+    cmp both n/both\ \(conflict*
+    for name in both d/kept d/lost base-journal; do holds n/$name theirs; done
+    same "$(sqlite3 n/base\ \(conflict*\) 'select * from t')" 1
+    same "$(readlink n/link)" both
+    same "$(cd n/d && echo * | sed 's/ (conflict[^)]*)/-copy/')" 'a kept lost lost-copy renamed uncached'
 }
 
 case_programs_that_wait_can_be_killed_and_hold_up_no_cached_read() {

@@ -74,7 +74,7 @@ pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
 #[doc(hidden)]
 pub use self::setup::folders::Opener;
-pub(crate) use self::setup::offline::NameKeeper;
+pub(crate) use self::setup::offline::pins::pin_bases;
 pub(crate) use self::sheet::outdated_sheet;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
@@ -131,6 +131,7 @@ struct Inner {
     readers: Arc<read::Shared>,
     former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<Outage>,
+    names: setup::offline::NameKeeper,
     /// Holds the `folder` of a session that has only copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     /// Set if such a session reads an earlier state than the newest. It holds the warning.
@@ -190,14 +191,6 @@ impl Session {
     #[must_use]
     pub fn folder(&self) -> &VaultFolder {
         &self.inner.folder
-    }
-
-    /// Keeps up to `bytes` of file contents in `cache/` of the vault's folder, encrypted, and reads all else through
-    /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
-    /// reads work without the cache.
-    pub fn cache_on_disk(&self, bytes: u64) -> std::io::Result<()> {
-        let bytes = if self.has_only_folders() { 0 } else { bytes };
-        self.inner.fetcher.cache_on_disk(&self.inner.folder.path().join("cache"), bytes)
     }
 
     /// Why this machine's catalog cannot be used now. It costs one small write, and asks no node.
@@ -312,8 +305,9 @@ impl Session {
         self.inner.endpoint.traffic()
     }
 
-    /// Saves the member table for the next session and closes all connections.
+    /// Completes the offline state after a commit, saves the member table and closes all connections.
     pub async fn close(self) {
+        self.finish_names().await;
         self.keep_members();
         self.inner.cluster.settle().await;
         self.inner.fetcher.settle().await;

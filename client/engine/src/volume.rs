@@ -15,6 +15,7 @@ mod room;
 mod search;
 pub mod settings;
 pub mod staging;
+pub mod takeover;
 mod uploads;
 pub mod view;
 
@@ -31,6 +32,7 @@ pub use self::commit::UploadError;
 use self::conflicts::{new_conflicts, note_conflicts};
 pub use self::error::VolumeError;
 use self::line::may_be_absence;
+use self::offline::PinnedBases;
 use self::reading::Reading;
 use self::rebase::IfUnreadable;
 use self::room::Space;
@@ -42,7 +44,7 @@ use crate::cluster::Stale;
 use crate::lru::Lru;
 use crate::os::simulated;
 use crate::session::home::is_full;
-use crate::session::{NameKeeper, Session, SessionError, State, is_loss};
+use crate::session::{Session, SessionError, State, is_loss};
 use crate::vault::merge::Conflict;
 
 /// Most conflict copies that are remembered, so that each is told once.
@@ -82,9 +84,9 @@ pub struct Volume {
     /// The conflicts that are not saved for `status` yet.
     unsaved: Mutex<Vec<Conflict>>,
     line: line::Line,
-    /// The newest state that was read, and what fetches its names.
+    /// The newest state that was read.
     newest: watch::Sender<State>,
-    names: tokio::sync::Mutex<NameKeeper>,
+    pinned: Mutex<PinnedBases>,
     space: Mutex<Space>,
     uploads: Mutex<Uploads>,
     /// One upload runs at a time. The value is the journal's position up to which all is committed.
@@ -130,7 +132,7 @@ impl Volume {
             unsaved: Mutex::default(),
             line: line::Line::new(!state.is_recalled()),
             newest: watch::Sender::new(state.clone()),
-            names: tokio::sync::Mutex::default(),
+            pinned: Mutex::default(),
             space: Mutex::new(space),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
@@ -140,6 +142,7 @@ impl Volume {
             growing: Notify::new(),
             events,
         });
+        volume.pin_base(state);
         Box::pin(volume.resume_staging()).await;
         volume
     }
@@ -189,6 +192,7 @@ impl Volume {
         self.note_contact(!matches!(state, Err(SessionError::NoQuorum(Stale::TooFew { .. }))));
         let state = state?;
         self.newest.send_replace(state.clone());
+        self.pin_base(&state);
         let mut base = Base::of(&self.session, state, Some(before)).await;
         if self.settings.shows != Shows::Files {
             base.keep_files_of(before);

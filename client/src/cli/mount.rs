@@ -4,6 +4,7 @@ mod daemon;
 mod flush;
 #[cfg(feature = "embedded")]
 pub(super) mod leaving;
+mod moved;
 mod options;
 pub(super) mod staged;
 mod start;

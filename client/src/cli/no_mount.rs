@@ -67,7 +67,7 @@ pub(super) mod staged {
 
     pub(crate) async fn tell_of_inherited(_: &Screen, _: &VaultFolder) {}
 
-    pub(crate) async fn warn_of_stranded(_: &Context<'_>, _: &Session) {}
+    pub(crate) async fn rescue_stranded(_: &Context<'_>, _: &Session) {}
 
     pub(crate) struct Doomed;
 

@@ -345,7 +345,7 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     };
     let (session, joined) = waiting(context.screen, "a node to show the vault", found).await?;
     super::mount::staged::tell_of_inherited(context.screen, session.folder()).await;
-    super::mount::staged::warn_of_stranded(context, &session).await;
+    super::mount::staged::rescue_stranded(context, &session).await;
     show_found(context, &session, &joined.state).await?;
     session.close().await;
     Ok(ExitCode::Success)

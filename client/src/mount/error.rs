@@ -8,6 +8,7 @@ use crate::human;
 use crate::session::SessionError;
 use potluck_engine::volume::UploadError;
 use potluck_engine::volume::staging::StagingError;
+use potluck_engine::volume::takeover::TakeoverError;
 
 /// Why a mount, or a command on one, failed. Staged changes are kept in every case.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +78,9 @@ pub enum MountError {
     /// An upload failed.
     #[error(transparent)]
     Upload(#[from] UploadError),
+    /// The vault that replaces this one has not taken the changes.
+    #[error(transparent)]
+    Takeover(#[from] TakeoverError),
     /// Ctrl-C stopped the upload.
     #[error("interrupted")]
     Interrupted,
@@ -129,6 +133,7 @@ impl MountError {
                 | UploadError::Full(source)
                 | UploadError::Unreadable { source, .. },
             ) => source.exit(),
+            Self::Takeover(error) => error.exit(),
             Self::Left { why, .. } => why.exit(),
             Self::Told(_, code) => ExitCode::of_number(*code),
             Self::NoFuse(_)

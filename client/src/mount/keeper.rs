@@ -127,6 +127,7 @@ impl Keeper {
     /// Syncs what is left and tells the callers. Succeeds if nothing is left, however the upload has ended.
     pub(super) async fn finish(mut self, uploaded: Result<(), MountError>) -> Result<(), MountError> {
         let synced = self.shared.volume.sync().await;
+        self.shared.volume.unpin_bases();
         let done = match (uploaded, synced) {
             _ if self.shared.volume.waiting().changes == 0 => Ok(()),
             (_, Err(error)) => Err(MountError::Io(self.shared.place.folder().into(), error)),

@@ -9,10 +9,12 @@ use super::error::MountError;
 use super::keeper::Keeper;
 use super::news::{EVENTS_LIMIT, News};
 use super::place::{Claim, Place};
+use crate::ExitCode;
 use crate::session::Session;
 use potluck_engine::os::mount_table;
 use potluck_engine::volume::settings::Settings;
 use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::takeover::Takeover;
 
 /// The first and the longest pause between attempts in the background.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);
@@ -45,9 +47,37 @@ async fn upload_as(
     mut tell: impl FnMut(News),
 ) -> Result<(), MountError> {
     let (state, (sender, mut events)) = (session.state().await?, mpsc::channel(EVENTS_LIMIT));
+    if let Err(error) = session.reopen_cache() {
+        tell(News::Uncached(error.to_string()));
+    }
     let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut tell).await?;
     let uploaded = keeper.drain(scope, &mut events, &mut tell).await;
     keeper.finish(uploaded).await
+}
+
+/// Commits the changes that were staged for the `old` vault to the `new` one, into which that has been moved. Then it
+/// removes the staging folder.
+pub(crate) async fn upload_to_successor(
+    old: &Session,
+    new: &Session,
+    place: &Place,
+    staging: Staging,
+    request: Request,
+    mut tell: impl FnMut(News),
+) -> Result<(), MountError> {
+    if !place.is_for(old.vault_id()) {
+        return Err(MountError::Foreign(place.folder().into()));
+    }
+    if let Some(remains) = place.remains() {
+        return Err(MountError::Told(remains, ExitCode::Damaged.number()));
+    }
+    if let Err(error) = old.reopen_cache() {
+        tell(News::Uncached(error.to_string()));
+    }
+    let scope = if request == Request::AcceptLoss { Scope::AcceptLoss } else { Scope::All };
+    let takeover = Takeover::open(old, staging).await?;
+    takeover.commit(new, scope).await?.into_iter().map(News::Event).for_each(tell);
+    place.discard(takeover.into_staging()?).await
 }
 
 /// Uploads every staging folder that has no process, and removes the empty ones. Tries until all are done.

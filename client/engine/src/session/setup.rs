@@ -641,6 +641,7 @@ pub(super) fn assemble(
         fetcher,
         readers,
         former: Default::default(),
+        names: Default::default(),
         scratch: Default::default(),
         fallback: Default::default(),
         outage,

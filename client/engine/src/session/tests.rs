@@ -29,6 +29,7 @@ use crate::vault::tree;
 
 mod guests;
 pub(crate) mod losses;
+mod offline;
 mod reading;
 mod records;
 mod restoring;

@@ -3,6 +3,8 @@
 //! A snapshot is copied as its differences from the one before it, and committed alone. A later run skips those that
 //! are there. Checkpoints commit the start of a snapshot as an incomplete one, and a journal has the place in it.
 
+mod predecessors;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -10,6 +12,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use serde::Serialize;
 
+pub use self::predecessors::predecessors;
 use super::TaskError;
 use crate::session::{
     CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, Journal, ListedSnapshot, Progress, Reader,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::staging::{Change, Draft, Frozen, Landed, Origin, Put, Staging, Version};
+use super::staging::{Change, Draft, Frozen, Landed, Origin, Put, Version};
 use super::view::{Base, View};
 use super::{UploadError, Volume};
 use crate::archive::databases::HEADER;
@@ -151,7 +151,7 @@ impl Volume {
     pub(super) async fn resume_staging(&self) {
         let opened = self.base();
         let heads = opened.state.encoded_heads();
-        let recorded = self.view().staging.as_ref().and_then(Staging::base).cloned();
+        let recorded = self.view().staging.as_ref().and_then(|staging| staging.resumed_base(&self.session));
         if self.view().changes().is_empty() || recorded.as_ref() == Some(&heads) {
             return self.view().set_base(Base::clone(&opened));
         }

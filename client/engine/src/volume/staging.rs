@@ -195,6 +195,7 @@ struct SmallSave {
 
 /// One locked staging folder.
 pub struct Staging {
+    pub(super) folder: PathBuf,
     journal: Journal,
     changes: Changes,
     sent: Sent,
@@ -248,6 +249,7 @@ impl Staging {
         sent.retain(|_, frozen| *frozen <= position);
         let is_unrecorded = Arc::new(true.into());
         let mut staging = Self {
+            folder: path.into(),
             journal,
             changes,
             sent,

@@ -143,7 +143,7 @@ impl View {
     }
 
     /// The first draft below a folder whose key is at least `from`.
-    fn first(&mut self, folder: &[u8], from: Bytes) -> Result<Option<Found>, Stop> {
+    pub(super) fn first(&mut self, folder: &[u8], from: Bytes) -> Result<Option<Found>, Stop> {
         Ok(self.meet(folder, from, Detail::Whole)?.map(|(key, met)| (key, met.draft())))
     }
 

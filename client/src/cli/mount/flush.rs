@@ -10,14 +10,14 @@ use clap::Args;
 use serde_json::json;
 
 use super::teller::Teller;
-use super::{staged, start};
+use super::{moved, staged, start};
 use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, Missing};
 use crate::cli::options::Options;
 use crate::human;
 use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
-use crate::session::{Session, VaultFolder};
+use crate::session::{Session, SessionError, VaultFolder};
 
 /// How long `umount` waits for the mount's process to exit, and how often it looks.
 const EXIT_DEADLINE: Duration = Duration::from_secs(5);
@@ -161,17 +161,19 @@ pub(super) async fn upload(
                 drop(staging);
                 let left =
                     || format!("this machine keeps {} made in {}", amount(&waiting), human::path(place.mountpoint()));
-                *session = Some(open(context, vault).await.with_context(left)?);
+                let (opened, cut_off) = start::open_folder(context, vault).await.with_context(left)?;
+                if let Some(why) = cut_off {
+                    let is_revoked = matches!(&why, SessionError::Disconnected(cut_off) if cut_off.revoked);
+                    let new = if is_revoked { Box::pin(moved::successor(context, &opened)).await } else { None };
+                    let Some(new) = new else { return Err(why).with_context(left) };
+                    let taken = Box::pin(moved::take_over(context, &opened, &new, place, flush)).await;
+                    new.close().await;
+                    return taken;
+                }
+                *session = Some(opened);
             }
         }
     }
-}
-
-async fn open(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Session> {
-    let options = Options { vault: Some(vault.name().into()), ..context.options.clone() };
-    let context = Context::new(options, context.screen)?;
-    let (session, cut_off) = start::open(&context, context.passphrase()?).await?;
-    cut_off.map_or(Ok(session), |why| Err(why.into()))
 }
 
 /// Waits until a process has closed its files. A script may unmount the disk of the staging folder next.

@@ -203,8 +203,10 @@ pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
     }
 }
 
-/// Warns if another folder of a recovered vault holds staged changes. The user may be about to remove that folder.
-pub(crate) async fn warn_of_stranded(context: &Context<'_>, session: &Session) {
+/// Looks after the staged changes in the other folders, when a vault has just been joined or recovered. It uploads
+/// those of a vault that was moved into this one. It warns of those of this vault, as the user may soon remove them.
+pub(crate) async fn rescue_stranded(context: &Context<'_>, session: &Session) {
+    Box::pin(super::moved::take_over_all(context, session)).await;
     // A damaged folder may not count as a vault any more.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
     let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());

@@ -6,10 +6,10 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
-use crate::cli::options::Which;
+use crate::cli::options::{Options, Which};
 use crate::human;
 use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts, note_conflicts};
-use crate::session::{Session, SessionError, State};
+use crate::session::{Session, SessionError, State, VaultFolder};
 use crate::tasks::selection::pick;
 use crate::tasks::waiting;
 
@@ -30,6 +30,13 @@ pub(super) async fn open(context: &Context<'_>, passphrase: Option<Zeroizing<Str
     context.tell_of_end(&session);
     context.tell_of_clock(&session);
     Ok((session, cut_off))
+}
+
+/// Like [`open`], for any vault on this computer.
+pub(super) async fn open_folder(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Opened> {
+    let options = Options { vault: Some(vault.name().into()), ..context.options.clone() };
+    let context = Context::new(options, context.screen)?;
+    open(&context, context.passphrase()?).await
 }
 
 /// The state to show, and the reason if that allows no changes.

@@ -89,8 +89,8 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         screen
             .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
     }
-    to.close().await;
     if !ends {
+        to.close().await;
         from.close().await;
         return Ok(ExitCode::Success);
     }
@@ -106,6 +106,8 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
             NotCertain("the old vault stays, as a device has changed it meanwhile: run this again".into()).into()
         );
     }
+    planned.record_predecessor().await?;
+    to.close().await;
     let (old, new) = (from.folder().clone(), context.home.only_or_default(Some(name))?);
     agent::hand_over(&old, &new, from.now_ms())?;
     let code = delete_all(context, from, true).await?;

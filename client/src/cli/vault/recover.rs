@@ -81,7 +81,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
             );
         }
         let (session, recovered) = found?;
-        staged::warn_of_stranded(context, &session).await;
+        staged::rescue_stranded(context, &session).await;
         (session, passphrase, Some(recovered.state))
     };
     let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);

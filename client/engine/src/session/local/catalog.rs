@@ -12,6 +12,7 @@ mod sealing;
 pub(in crate::session) mod stripes;
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -65,6 +66,7 @@ pub(crate) struct Catalog {
     open: OnceLock<Option<Open>>,
     first_fault: OnceLock<CatalogFault>,
     was_emptied: AtomicBool,
+    is_file_synced: AtomicBool,
 }
 
 struct Open {
@@ -80,7 +82,14 @@ type Failure = Box<dyn std::error::Error>;
 impl Catalog {
     pub(in crate::session) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
         let (open, first_fault, was_emptied) = Default::default();
-        Self { folder, sealing: Sealing::new(&keys.content, &[]), open, first_fault, was_emptied }
+        Self {
+            folder,
+            sealing: Sealing::new(&keys.content, &[]),
+            open,
+            first_fault,
+            was_emptied,
+            is_file_synced: false.into(),
+        }
     }
 
     /// Never opens it, for a session whose vault is on a local disk anyway.
@@ -104,6 +113,17 @@ impl Catalog {
             // The cause may have passed since this session began.
             None => Open::at(&self.folder).map_or_else(|error| Some(self.unusable(&error)), |open| probe(&open)),
         }
+    }
+
+    /// Makes all records so far survive a power cut.
+    pub(in crate::session) fn sync(&self) -> io::Result<()> {
+        let Some(open) = self.opened() else { return Ok(()) };
+        // A new database's own file is not synced, and the log is of no use without it. Only SQLite may open that file.
+        if !self.is_file_synced.swap(true, Ordering::Relaxed) {
+            let checkpoint = open.writing.lock().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+            checkpoint.map_err(io::Error::other)?;
+        }
+        durable::sync_data(&File::options().write(true).open(self.folder.join(format!("{FILE}-wal")))?)
     }
 
     fn disk_full(&self) -> CatalogFault {

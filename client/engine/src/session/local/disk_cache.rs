@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use self::files::{Files, Item, Wait};
-pub(in crate::session) use self::files::{Route, mark_as_cache};
+pub(in crate::session) use self::files::{Route, last_limit, mark_as_cache};
 use crate::vault::pages::Pages;
 use crate::vault::seal::PLAIN_LIMIT;
 

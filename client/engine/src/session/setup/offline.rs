@@ -1,30 +1,33 @@
-//! Lets a mount work without the cluster, from the *offline state*: the newest one whose names are on this machine.
+//! Lets a mount work without the cluster, from the *offline state*: this computer's last commit of live files, or a
+//! newer state whose names are all here.
 //!
 //! That state's heads lie beside the cache on disk. The catalog has its commits, tree nodes and chunk lists, and
-//! spares them when it follows a sweep. All of it is a cache: losing it loses nothing.
+//! spares them when it follows a sweep. A commit does not sync the heads, so a second file names the last state that
+//! is complete and survives a power cut. All of it is a cache: losing it loses nothing.
 //! Layout: LOCAL-STATE.md, "Disk cache".
 
-use std::collections::{BTreeSet, HashMap};
+mod names;
+pub(in crate::session) mod pins;
+
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
 use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::head::{Causality, SignedHead};
-use potluck_proto::id::StripeId;
+use potluck_proto::transport::Started;
 
+pub(in crate::session) use self::names::NameKeeper;
 use crate::cluster::Stale;
 use crate::session::history::state::{Heads, Origin, joined};
+use crate::session::local::disk_cache::last_limit;
 use crate::session::read::fetch::Source;
-use crate::session::read::survey::Survey;
-use crate::session::read::traversal::{Traversal, Visit, Whose, mark_node};
-use crate::session::{Freshness, Reader, Session, SessionError, State, is_loss};
-use crate::vault::tree::Subtree;
+use crate::session::{Freshness, Session, SessionError, State};
 
-/// Parts of a tree that are fetched at once. A few fill a slow line, and leave programs their turn.
-const PARTS: usize = 4;
+/// The files in `cache/` with the heads of the offline state, and of the last one that is complete and durable.
+const NEWEST: &str = "heads";
+const DURABLE: &str = "durable-heads";
 
 /// The reason why a recalled state may be stale.
 const RECALLED: &str = "it is the last that this machine has read";
@@ -41,55 +44,12 @@ impl State {
     }
 }
 
-/// Fetches the names of all present files, and then advances the offline state. Its work follows what has changed.
-#[derive(Default)]
-pub(crate) struct NameKeeper {
-    /// The [parts](crate::session::read::survey) that the catalog has whole, each with the stripes of its objects.
-    parts: HashMap<u128, BTreeSet<StripeId>>,
-    /// The heads of the last state that was fetched whole.
-    kept: Vec<SignedHead>,
-}
-
-impl NameKeeper {
-    /// Makes a state that was read from the cluster the offline one. After an error, the next call goes on from there.
-    pub(crate) async fn keep(&mut self, session: &Session, state: &State) -> Result<(), SessionError> {
-        let heads = state.newest_heads.to_vec();
-        let fetcher = &session.inner.fetcher;
-        let is_kept = heads.iter().map(SignedHead::id).eq(self.kept.iter().map(SignedHead::id));
-        if is_kept || heads.is_empty() || !fetcher.has_disk() {
-            return Ok(());
-        }
-        let (state, Origin { mut stripes, .. }) = session.recalled_with_origin(heads.clone(), Source::Catalog).await?;
-        let reader = &session.reader(&state);
-        let mut upper = Traversal::over(reader.keys(), vec![(Whose::Files, state.root.clone())]).above_parts();
-        while let Some(visit) = upper.next(reader).await {
-            match visit {
-                Visit::Wrong(part) => unless_lost(session, part.why)?,
-                visit => stripes.extend(visit.place().map(|at| at.stripe)),
-            }
-        }
-
-        let parts = HashMap::<_, _>::from_iter(upper.into_parts().into_iter().map(|(_, it)| (mark_node(&it), it)));
-        self.parts.retain(|mark, _| parts.contains_key(mark));
-        let lacking = parts.into_iter().filter(|(mark, _)| !self.parts.contains_key(mark));
-        let fetches = Vec::from_iter(lacking.map(|(_, part)| fetch_part(session, reader, part)));
-        let mut fetched = stream::iter(fetches).buffer_unordered(PARTS);
-        let mut failure = None;
-        while let Some(part) = fetched.next().await {
-            match part {
-                Ok((mark, stripes)) => _ = self.parts.insert(mark, stripes),
-                Err(error) => failure = Some(error),
-            }
-        }
-        failure.map_or(Ok(()), Err)?;
-
-        if session.keep_heads(&heads) {
-            stripes.extend(self.parts.values().flatten());
-            fetcher.catalog().spare(&stripes);
-        }
-        self.kept = heads;
-        Ok(())
-    }
+/// What a commit has changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum CommitEffect {
+    LiveFiles,
+    /// An older state does not hide anything that the user has saved.
+    Other,
 }
 
 fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
@@ -102,24 +62,24 @@ fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
     all.into_bytes()
 }
 
-async fn fetch_part(
-    session: &Session,
-    reader: &Reader,
-    part: Subtree,
-) -> Result<(u128, BTreeSet<StripeId>), SessionError> {
-    // The catalog gets a part's footprint only after its objects, so a later mount need not walk that part again.
-    let (mark, Survey { footprint, broken, .. }) = reader.survey_part((Whose::Files, part)).await;
-    broken.into_iter().try_for_each(|part| unless_lost(session, part.why))?;
-    Ok((mark, footprint.iter().filter(|(_, used)| used.has_objects).map(|(stripe, _)| *stripe).collect()))
+fn is_newer(left: &[SignedHead], right: &[SignedHead]) -> bool {
+    joined(left).compare(&joined(right)) == Causality::After
 }
 
-/// What is lost for good must not hold the other names back.
-fn unless_lost(session: &Session, why: SessionError) -> Result<(), SessionError> {
-    if is_loss(&why) && session.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
+/// Replaces a file atomically, although not for a power cut. The caller must be its only writer.
+fn replace_unsynced(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    durable::open_empty(&draft)?.write_all(contents)?;
+    std::fs::rename(draft, path)
 }
 
 pub(in crate::session) async fn last_state(session: &Session) -> Option<State> {
-    session.recalled(session.kept_heads()?, Source::Cluster).await.ok().filter(|state| state.heads > 0)
+    for heads in session.offline_heads() {
+        if let Ok(state) = session.recalled(heads, Source::Cluster).await {
+            return Some(state);
+        }
+    }
+    None
 }
 
 pub(in crate::session) async fn blank_state(session: &Session) -> Result<State, SessionError> {
@@ -127,12 +87,40 @@ pub(in crate::session) async fn blank_state(session: &Session) -> Result<State, 
 }
 
 impl Session {
-    fn heads_path(&self) -> PathBuf {
-        self.inner.folder.path().join("cache/heads")
+    fn cache_file(&self, name: &str) -> PathBuf {
+        self.inner.folder.of_computer().join("cache").join(name)
     }
 
-    fn kept_heads(&self) -> Option<Vec<SignedHead>> {
-        self.decode_heads(&std::fs::read(self.heads_path()).ok()?)
+    fn kept_heads(&self, file: &str) -> Option<Vec<SignedHead>> {
+        self.decode_heads(&std::fs::read(self.cache_file(file)).ok()?).filter(|heads| !heads.is_empty())
+    }
+
+    /// The heads that a mount can start from, the best first. A power cut may have taken the newer ones back.
+    fn offline_heads(&self) -> Vec<Vec<SignedHead>> {
+        let mut all = Vec::from_iter([NEWEST, DURABLE].into_iter().filter_map(|file| self.kept_heads(file)));
+        if matches!(&all[..], [newest, durable] if is_newer(durable, newest)) {
+            all.reverse();
+        }
+        all
+    }
+
+    /// Whether this session keeps the offline state up to date. A computer that has never mounted has none, and a
+    /// backup-only device needs one only for its own mount.
+    pub(in crate::session) fn has_offline_state(&self) -> bool {
+        self.inner.fetcher.has_disk() || (!self.is_guest() && self.cache_file("index").exists())
+    }
+
+    /// Keeps up to `bytes` of file contents in `cache/` of the vault's folder, encrypted, and reads all else through
+    /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
+    /// reads work without the cache.
+    pub fn cache_on_disk(&self, bytes: u64) -> io::Result<()> {
+        let bytes = if self.has_only_folders() { 0 } else { bytes };
+        self.inner.fetcher.cache_on_disk(&self.cache_file(""), bytes)
+    }
+
+    /// Like [`Session::cache_on_disk`] with the limit of the last mount. It does nothing if there is no cache.
+    pub fn reopen_cache(&self) -> io::Result<()> {
+        last_limit(&self.cache_file("")).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
     }
 
     /// The state with the files of [`State::encoded_heads`]; `None` if these are not heads of this vault.
@@ -153,7 +141,7 @@ impl Session {
 
     /// Without any offline state, one that lacks some names is better than none.
     pub(in crate::session) fn keep_first_heads(&self, state: &State) {
-        if self.inner.fetcher.has_disk() && !self.heads_path().exists() {
+        if self.inner.fetcher.has_disk() && !self.cache_file(NEWEST).exists() {
             self.keep_heads(&state.newest_heads);
         }
     }
@@ -161,7 +149,28 @@ impl Session {
     /// Makes a state with a commit of this mount the offline one, even if it lacks names of other devices so far. The
     /// staging is about to forget those changes, and an older state would hide them.
     pub(crate) fn keep_own_commit(&self, state: &State) {
-        self.keep_heads(&state.newest_heads);
+        if self.inner.fetcher.has_disk() {
+            self.keep_heads(&state.newest_heads);
+        }
+    }
+
+    /// Begins to sync what a mount's commit has entered into the catalog, so that this overlaps with sending the head.
+    /// Afterwards the staging records that commit as its base, which must then survive a power cut too.
+    pub(in crate::session) fn begin_catalog_sync(&self) -> Option<Started<io::Result<()>>> {
+        let catalog = self.inner.fetcher.catalog().clone();
+        self.inner.fetcher.has_disk().then(|| self.inner.executor.start(move || catalog.sync()))
+    }
+
+    /// Advances the offline state to the heads of an acknowledged commit, and has their names fetched.
+    pub(in crate::session) fn advance_offline_state(&self, heads: Vec<SignedHead>, effect: CommitEffect) {
+        // A guest's head is not a whole state.
+        if self.is_guest() || !self.has_offline_state() {
+            return;
+        }
+        if effect == CommitEffect::LiveFiles {
+            self.keep_heads(&heads);
+        }
+        self.fetch_names_soon(heads);
     }
 
     /// Empties the cache on disk and the previews, as they may hold erased files. The offline state goes too if it
@@ -179,27 +188,55 @@ impl Session {
             unless_absent(std::fs::remove_dir_all(folder.path().join("previews")))?;
         }
         if names_them {
-            unless_absent(std::fs::remove_file(folder.path().join("cache/heads")))?;
-            self.inner.fetcher.catalog().spare(&BTreeSet::new());
+            for file in [NEWEST, DURABLE] {
+                unless_absent(std::fs::remove_file(self.cache_file(file)))?;
+            }
+            self.unpin_all_bases();
         }
         Ok(())
     }
 
-    /// Saves the heads of the offline state, unless it has newer ones. Returns whether it has these now.
-    fn keep_heads(&self, heads: &[SignedHead]) -> bool {
-        let is_newer = |kept: Vec<SignedHead>| joined(&kept).compare(&joined(heads)) == Causality::After;
-        if heads.is_empty() || !self.inner.fetcher.has_disk() || self.kept_heads().is_some_and(is_newer) {
-            return false;
+    /// Whether a file should get these heads.
+    fn is_behind(&self, file: &str, heads: &[SignedHead]) -> bool {
+        let is_current = |kept: Vec<SignedHead>| is_newer(&kept, heads) || encode_heads(&kept) == encode_heads(heads);
+        !heads.is_empty() && !self.kept_heads(file).is_some_and(is_current)
+    }
+
+    /// Saves the heads of the offline state, unless it has newer ones.
+    fn keep_heads(&self, heads: &[SignedHead]) {
+        let save = || {
+            let lock = durable::open(&self.cache_file("heads.lock"))?;
+            lock.lock()?;
+            if !self.is_behind(NEWEST, heads) {
+                return Ok(());
+            }
+            self.pin_unrecorded_bases();
+            // A sync would slow each commit. Heads are signed, so damage shows.
+            replace_unsynced(&self.cache_file(NEWEST), &encode_heads(heads))
+        };
+        if let Err(error) = save() {
+            tracing::debug!(%error, "cannot keep the heads of the offline state");
         }
-        let all = encode_heads(heads);
-        let (path, draft) = (self.heads_path(), self.heads_path().with_extension("new"));
-        if std::fs::read(&path).is_ok_and(|kept| kept == all) {
-            return true;
+    }
+
+    /// The same for a state whose names were all entered into the catalog. It then survives a power cut.
+    async fn keep_complete_heads(&self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
+        let session = self.clone();
+        let save = move || {
+            let catalog = session.inner.fetcher.catalog();
+            let synced = catalog.sync();
+            session.keep_heads(&heads);
+            synced?;
+            // After a fault, such as a full disk, the catalog may lack some of the names.
+            if catalog.first_fault().is_some() || !session.is_behind(DURABLE, &heads) {
+                return Ok(());
+            }
+            durable::replace(&session.cache_file(DURABLE), &encode_heads(&heads))
+        };
+        if let Err(error) = self.blocking(save).await? {
+            tracing::debug!(%error, "cannot make the offline state durable");
         }
-        // A sync would slow each commit. Heads are signed, so damage shows.
-        let written = durable::open_empty(&draft).and_then(|mut file| file.write_all(&all));
-        let kept = written.and_then(|()| std::fs::rename(draft, path));
-        kept.inspect_err(|error| tracing::debug!(%error, "cannot keep the heads of the offline state")).is_ok()
+        Ok(())
     }
 
     /// The state of these heads alone.

@@ -139,7 +139,8 @@ impl Session {
 
     pub(super) async fn follow_in_catalog(&self, list: Digest, sweep: Sweep) -> Result<Sweep, SessionError> {
         let catalog = self.inner.fetcher.catalog().clone();
-        Ok(self.inner.executor.run(move || (catalog.follow(&list, &sweep), sweep).1).await?)
+        let spared = self.stripes_needed_offline().await;
+        Ok(self.inner.executor.run(move || (catalog.follow(&list, &sweep, &spared), sweep).1).await?)
     }
 
     pub(super) async fn fetch_sweep(&self, list: Digest) -> Result<Sweep, SessionError> {

@@ -19,6 +19,7 @@ use crate::session::history::merging::ids;
 use crate::session::history::state::{Freshness, Heads};
 use crate::session::local::home::Counter;
 use crate::session::outage::Until;
+use crate::session::setup::offline::CommitEffect;
 use crate::session::{Progress, SessionError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
 use crate::vault::tree::{self, Root, Subtree};
@@ -132,6 +133,7 @@ impl Writer {
                 let unchanged = !std::mem::take(&mut self.unacknowledged);
                 if !unchanged {
                     self.seen = Some((self.joined.vector.clone(), self.joined.time_ms));
+                    self.advance_offline_state(newest.map(|newest| newest.heads).unwrap_or_default());
                 }
                 return Ok(self.result(0, unchanged));
             }
@@ -277,6 +279,7 @@ impl Writer {
         };
         let (id, pending) = self.upload.store(&commit).await?;
         self.upload.flush(progress).await?;
+        let catalog_sync = self.session.begin_catalog_sync();
         self.footing.confirm(&self.session).await?;
         let root = RootPointer { id, pointer: self.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
         self.settle_roots()?;
@@ -307,7 +310,7 @@ impl Writer {
             written = inner.cluster.write_head(merged).await;
         }
         let concurrent = match written {
-            Ok(written) => written.concurrent.iter().filter(|other| other.id() != head.id()).count(),
+            Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
             Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
             // Another device has pruned the vault, so merge its state first.
             Err(WriteHeadError::StaleSweep(_)) => {
@@ -321,8 +324,22 @@ impl Writer {
         };
         // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
         self.acknowledged = Some(Counter { clean: true, ..counter });
+        if let Some(sync) = catalog_sync
+            && let Ok(Err(error)) = sync.result().await
+        {
+            tracing::debug!(%error, "cannot sync the catalog");
+        }
+        // Another process on this computer may have committed at the same moment.
+        let local = concurrent.iter().filter(|other| other.device.device() == self.session.device());
+        self.advance_offline_state(local.chain([&head]).cloned().collect());
         self.committed(&head, root, vector, commit)?;
-        Ok(Ok(concurrent))
+        Ok(Ok(concurrent.len()))
+    }
+
+    fn advance_offline_state(&self, heads: Vec<SignedHead>) {
+        let has_same_files = self.joined.files.as_ref().map(|root| root.id) == self.base.files_id();
+        let effect = if has_same_files { CommitEffect::Other } else { CommitEffect::LiveFiles };
+        self.session.advance_offline_state(heads, effect);
     }
 
     fn next_counter(&self) -> Result<Counter, SessionError> {

@@ -21,18 +21,22 @@ pub(super) struct Destination {
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) executor: Executor,
     pub(super) clock: Arc<Clock>,
+    /// The offline state needs the tree nodes that are stored there.
+    pub(super) keeps_names: bool,
     outage: Arc<Outage>,
     keyring: Arc<Keyring>,
 }
 
 impl Destination {
-    pub(super) fn of(Session { inner }: &Session) -> Self {
+    pub(super) fn of(session: &Session) -> Self {
+        let inner = &session.inner;
         Self {
             keys: inner.keys.clone(),
             cluster: inner.cluster.clone(),
             fetcher: inner.fetcher.clone(),
             executor: inner.executor.clone(),
             clock: inner.clock.clone(),
+            keeps_names: session.has_offline_state(),
             outage: inner.outage.clone(),
             keyring: inner.keyring.clone(),
         }

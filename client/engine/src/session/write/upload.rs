@@ -205,7 +205,7 @@ impl Upload {
             allowance: Allowance::Unknown,
             has_grace: false,
             beside: Arc::default(),
-            recording: if destination.fetcher.has_disk() { Recording::On } else { Recording::Off },
+            recording: if destination.keeps_names { Recording::On } else { Recording::Off },
             source: Source::Cluster,
             destination: Arc::new(destination),
         })

@@ -1,9 +1,7 @@
 //! What the catalog knows of whole stripes, and how it follows a sweep: the records of a stripe go with the stripe.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::stripe::{Scheme, StripeHeader};
@@ -11,9 +9,6 @@ use potluck_proto::sweep::Sweep;
 use rusqlite::{Connection, params};
 
 use super::Catalog;
-
-/// The names of the stripes whose objects the offline state needs. They lie beside its heads, and go with those.
-const SPARED: &str = "cache/offline";
 
 /// Removes the records of the stripes that are no longer entered. Only the objects of spared ones stay.
 const REMOVE_ORPHANS: &str = "
@@ -91,19 +86,9 @@ impl Catalog {
         Sweep::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
     }
 
-    /// From now on, a sweep leaves the objects of these stripes, and of no others. They say nothing of what the cluster
-    /// has: only the table of stripes does.
-    pub(in crate::session) fn spare(&self, stripes: &BTreeSet<StripeId>) {
-        let names = Vec::from_iter(stripes.iter().flat_map(|stripe| short(stripe).to_be_bytes()));
-        let draft = self.folder.with_file_name(SPARED).with_extension("new");
-        let written = durable::open_empty(&draft).and_then(|mut file| file.write_all(&names));
-        if let Err(error) = written.and_then(|()| std::fs::rename(draft, self.folder.with_file_name(SPARED))) {
-            tracing::debug!(%error, "cannot note what the offline state needs");
-        }
-    }
-
-    /// Keeps a sweep that a head names, and removes the records of the stripes that it condemns.
-    pub(in crate::session) fn follow(&self, list: &Digest, sweep: &Sweep) {
+    /// Keeps a sweep that a head names, and removes the records of the stripes that it condemns. The objects of the
+    /// `spared` ones stay. They say nothing of what the cluster has: only the table of stripes does.
+    pub(in crate::session) fn follow(&self, list: &Digest, sweep: &Sweep, spared: &BTreeSet<StripeId>) {
         let (number, sealed) =
             (sweep.number().cast_signed(), self.sealing.within(&[b"sweep"]).seal(&list.0, &sweep.encode()));
         let packs = self.write(|connection| {
@@ -118,9 +103,7 @@ impl Catalog {
             connection.execute("INSERT OR REPLACE INTO sweep VALUES (1, ?, ?)", params![number, sealed])?;
             connection.execute_batch("CREATE TEMP TABLE IF NOT EXISTS spared (stripe INTEGER); DELETE FROM spared")?;
             let mut insert = connection.prepare("INSERT INTO spared VALUES (?)")?;
-            for name in std::fs::read(self.folder.with_file_name(SPARED)).unwrap_or_default().as_chunks().0 {
-                insert.execute([i64::from_be_bytes(*name)])?;
-            }
+            spared.iter().try_for_each(|stripe| insert.execute([short(stripe)]).map(drop))?;
             connection.execute_batch(REMOVE_ORPHANS)?;
             Ok(connection.changes())
         });

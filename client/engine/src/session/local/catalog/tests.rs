@@ -84,7 +84,7 @@ fn a_sweep_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
     catalog.keep_footprint(1, &dead.stripe, b"of the dead");
     index(&catalog, 1, NO_SWEEP).add(Basis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
     index(&catalog, 1, NO_SWEEP).add(Basis::Unknown, &mut [chunk(1, 7)], &[dead]);
-    catalog.follow(&list, &Sweep::new(1, &[stripe(8)]));
+    catalog.follow(&list, &Sweep::new(1, &[stripe(8)]), &Default::default());
     let index = index(&catalog, 1, Followed((1, list), catalog.sweep(&list)));
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(

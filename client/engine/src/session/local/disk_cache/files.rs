@@ -32,6 +32,9 @@ const RESIZE: u64 = 8;
 /// least to take any write.
 const SPARED: (u64, u64) = (128 << 20, 4 << 30);
 
+/// Where the index has the limit that the cache was last opened with.
+const LIMIT_AT: u64 = 8;
+
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
@@ -92,6 +95,10 @@ impl Files {
             limit: bytes.saturating_sub((buckets + 1) * BUCKET as u64),
         };
         files.fit()?;
+        // A cache on a full disk must stay readable.
+        if let Err(error) = files.index.write_all_at(&bytes.to_le_bytes(), LIMIT_AT) {
+            tracing::debug!(%error, "cannot note the limit of the cache");
+        }
         Ok(files)
     }
 
@@ -162,6 +169,20 @@ impl Files {
         }
         Ok((filled.min(room), room))
     }
+}
+
+/// The limit with which the cache in `folder` was last opened; `None` if there is no cache.
+pub(in crate::session) fn last_limit(folder: &Path) -> Option<u64> {
+    let index = File::open(folder.join("index")).ok()?;
+    let mut noted = [0; 8];
+    index.read_exact_at(&mut noted, LIMIT_AT).ok()?;
+    if noted != [0; 8] {
+        return Some(u64::from_le_bytes(noted));
+    }
+    // Version 0.6 did not note it. This limit neither empties nor shortens the cache.
+    let index_len = index.metadata().ok()?.len();
+    let filled = fs::metadata(folder.join("data")).ok()?.len() + index_len;
+    Some(filled.max((index_len / BUCKET as u64).saturating_sub(1) * BYTES_PER_BUCKET))
 }
 
 /// Tells backup programs to skip a folder. Returns the file that does so.

@@ -14,10 +14,10 @@ use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::id::StripeId;
 
 use super::Fetcher;
-use crate::cluster::Proof;
-use crate::session::Portion;
+use crate::cluster::{Proof, ReadError};
 use crate::session::local::catalog::Catalog;
 use crate::session::local::catalog::journal::Journal;
+use crate::session::{Portion, SessionError};
 use crate::vault::VaultError;
 use crate::vault::pointer::Pointer;
 
@@ -37,6 +37,8 @@ pub(in crate::session) enum Source {
     Again(Arc<(Portion, Arc<Journal>)>),
     /// From the catalog even if their stripe is doubted, for a job that stores lost objects again.
     Salvage,
+    /// From the catalog alone. What it lacks counts as lost.
+    CatalogOnly,
 }
 
 impl fmt::Debug for Source {
@@ -46,6 +48,7 @@ impl fmt::Debug for Source {
             Self::Catalog => "Catalog",
             Self::Again(_) => "Again",
             Self::Salvage => "Salvage",
+            Self::CatalogOnly => "CatalogOnly",
         })
     }
 }
@@ -77,7 +80,7 @@ impl Fetcher {
     }
 
     fn may_answer(&self, at: &Pointer, source: &Source) -> bool {
-        let is_trusted = matches!(source, Source::Salvage) || !self.doubts(&at.stripe);
+        let is_trusted = matches!(source, Source::Salvage | Source::CatalogOnly) || !self.doubts(&at.stripe);
         is_trusted && source.note_of(at).is_none_or(|(journal, name)| journal.has(name))
     }
 
@@ -102,6 +105,9 @@ impl Fetcher {
                 if let Some(plain) = self.kept(&at.hash).filter(|_| self.overflows(at)) {
                     return Ok(plain);
                 }
+            }
+            if matches!(source, Source::CatalogOnly) {
+                return Err(SessionError::from(ReadError::NotFound { stripe: at.stripe, asked: 0 }).into());
             }
             let (stored, plain) = self.read_object(at).await?;
             self.enter(source, vec![(*at, stored, plain.clone())]).await;
@@ -138,6 +144,9 @@ impl Fetcher {
         mut wanted: Vec<Pointer>,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            if matches!(source, Source::CatalogOnly) {
+                return;
+            }
             let is_here =
                 |at: &Pointer| self.catalog.has_object(at) || (self.overflows(at) && self.kept(&at.hash).is_some());
             wanted.retain(|at| !(self.doubts(&at.stripe) || (self.may_answer(at, source) && is_here(at))));

@@ -1,0 +1,262 @@
+//! Commits the changes that were staged for one vault to the vault into which that one has been moved.
+//!
+//! The old vault is out of reach, and the new one has other keys, so no version or chunk can be compared. Instead, the
+//! mount's view is compared with its base, and the differences are applied to the new vault by
+//! [file group](crate::file_group). A move keeps sizes, times and attributes. So as in a backup, a file counts as
+//! unchanged if those are. A group that has changed in the new vault stays, and the mount's becomes a conflict copy.
+
+mod contents;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use self::contents::Contents;
+use super::staging::{Draft, Origin, Scope, Staging, Version};
+use super::{Event, Settings, Volume};
+use crate::ExitCode;
+use crate::file_group::FileGroup;
+use crate::session::{Reader, Session, SessionError, State, Writer};
+use crate::vault::entry::{Content, Entry};
+use crate::vault::merge::{Conflict, Side, copy_name, is_free};
+use crate::vault::tree::GroupState;
+
+/// Why the new vault has not taken the changes. They all stay staged.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    /// A changed file needs parts of a version that only the old vault had.
+    #[error(
+        "the unchanged parts of {0} are neither in the new vault nor in this computer's cache. 'potluck mount --flush \
+         --accept-loss' uploads all changes, with zeros in the place of those parts"
+    )]
+    Incomplete(String),
+    /// The staged changes cannot be listed.
+    #[error("the staged changes cannot be listed")]
+    Unlisted,
+    /// The new vault did not take them.
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    /// The local disk failed.
+    #[error("the staging on this machine's disk: {0}")]
+    Disk(#[from] std::io::Error),
+}
+
+impl TakeoverError {
+    /// How a command ends that fails for this reason.
+    #[must_use]
+    pub fn exit(&self) -> ExitCode {
+        match self {
+            Self::Incomplete(_) | Self::Unlisted => ExitCode::Damaged,
+            Self::Session(error) => error.exit(),
+            Self::Disk(_) => ExitCode::Fault,
+        }
+    }
+}
+
+/// What a mount shows at each key where that differs from its base; `None` for a removal.
+type Differences = BTreeMap<Bytes, Option<Arc<Draft>>>;
+
+/// A staging of a vault that has been moved.
+pub struct Takeover {
+    volume: Arc<Volume>,
+    differences: Differences,
+    /// The base's entries at the keys of the differences.
+    replaced: BTreeMap<Bytes, Entry>,
+}
+
+/// Whether two entries stand for the same file, although they may be in different vaults.
+fn is_copy(left: &Entry, right: &Entry) -> bool {
+    let has_other_bytes = matches!((&left.content, &right.content), (Content::Inline(a), Content::Inline(b)) if a != b);
+    !has_other_bytes && *left == Entry { content: left.content.clone(), ..right.clone() }
+}
+
+fn is_same_group(left: &GroupState, right: &GroupState) -> bool {
+    left.significant().count() == right.significant().count()
+        && left.significant().all(|(key, entry)| right.significant_at(key).is_some_and(|other| is_copy(entry, other)))
+}
+
+fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
+    draft.is_unwritten() && Version::of(&draft.origin.entry) == Version::of(entry)
+}
+
+/// The entry that a draft will get, apart from its content.
+fn outline(draft: &Draft) -> Entry {
+    draft.metadata.onto(Entry { size: draft.size, content: Content::Chunks(Vec::new()), ..draft.origin.entry.clone() })
+}
+
+impl Takeover {
+    /// Finds the changes in a staging, without the cluster of its `old` vault.
+    pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
+        let base = match staging.resumed_base(old) {
+            Some(heads) => old.files_of_heads(&heads).await.unwrap_or_default(),
+            None => None,
+        };
+        // Without the names of a base, every staged file counts as new, and nothing is removed.
+        for state in base.into_iter().chain([old.blank_state().await?]) {
+            let volume = Volume::open(old, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await;
+            let mut takeover = Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() };
+            if takeover.compare_with(&state).await.is_some() {
+                return Ok(takeover);
+            }
+            staging = takeover.into_staging()?;
+        }
+        Err(TakeoverError::Unlisted)
+    }
+
+    /// Gives the staging back, with all its changes.
+    pub fn into_staging(self) -> Result<Staging, TakeoverError> {
+        self.volume.view().staging.take().ok_or(TakeoverError::Unlisted)
+    }
+
+    /// `None` if a part of the base is not on this computer.
+    async fn compare_with(&mut self, base: &State) -> Option<()> {
+        let reader = self.volume.session.reader(base);
+        let mut scan = reader.scan(Bytes::new());
+        let mut stored = scan.next().await.ok()?;
+        // Only the folder of snapshots has a lower key.
+        let mut from = Bytes::from_static(b"\x01");
+        loop {
+            let shown = self.volume.with(|view| view.first(b"", from.clone())).await.ok()?;
+            let is_passed = |(key, _): &mut (Bytes, Entry)| shown.as_ref().is_none_or(|(shown, _)| *key < *shown);
+            while let Some((key, entry)) = stored.take_if(is_passed) {
+                self.differences.insert(key.clone(), None);
+                self.replaced.insert(key, entry);
+                stored = scan.next().await.ok()?;
+            }
+            let Some((key, draft)) = shown else { return Some(()) };
+            from = [&key[..], b"\0"].concat().into();
+            if let Some((_, entry)) = stored.take_if(|(stored, _)| *stored == key) {
+                stored = scan.next().await.ok()?;
+                if has_content_of(&draft, &entry) && draft.metadata == Draft::new(entry.clone()).metadata {
+                    continue;
+                }
+                self.replaced.insert(key.clone(), entry);
+            }
+            self.differences.insert(key, Some(draft));
+        }
+    }
+
+    /// Commits all changes to the `new` vault, or none. Repeating it changes nothing. Returns events for the user.
+    pub async fn commit(&self, new: &Session, scope: Scope) -> Result<Vec<Event>, TakeoverError> {
+        let mut writer = new.writer().await?;
+        let theirs = new.reader(writer.base());
+        let mut plan = Plan { takeover: self, theirs: &theirs, steps: BTreeMap::new(), conflicts: Vec::new() };
+        for group in BTreeSet::from_iter(self.differences.keys().filter_map(FileGroup::of)) {
+            plan.add_group(&group).await?;
+        }
+        for (key, draft) in self.differences.iter().filter(|(key, _)| FileGroup::of(key).is_none()) {
+            plan.steps.insert(key.clone(), draft.clone());
+        }
+        let Plan { steps, mut conflicts, .. } = plan;
+
+        // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
+        for (key, _) in steps.iter().rev().filter(|(_, draft)| draft.is_none()) {
+            remove(&mut writer, key).await?;
+        }
+        let mut contents = Contents::new(self, &theirs, scope);
+        for (key, draft) in &steps {
+            if let Some(draft) = draft
+                && let Some(entry) = contents.store(&mut writer, key, draft).await?
+            {
+                writer.put_entry(key.clone(), entry).await?;
+            }
+        }
+        conflicts.extend(writer.commit().await?.conflicts);
+        Ok(conflicts.into_iter().map(Event::Conflict).chain(contents.zeroed).collect())
+    }
+}
+
+/// A folder stays if the new vault has other files in it.
+async fn remove(writer: &mut Writer, key: &Bytes) -> Result<(), SessionError> {
+    if !key.ends_with(b"/") {
+        return writer.remove_entry(key.clone()).await;
+    }
+    match writer.remove(key, false).await {
+        Ok(_) | Err(SessionError::WrongKind { .. } | SessionError::NotFound(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// What is to become of the new vault's files.
+struct Plan<'a> {
+    takeover: &'a Takeover,
+    theirs: &'a Reader,
+    steps: Differences,
+    conflicts: Vec<Conflict>,
+}
+
+impl Plan<'_> {
+    async fn add_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
+        let changes = group.members_in(&self.takeover.differences);
+        let base = self.takeover.volume.base().reader.group_state(group).await?;
+        let theirs = self.theirs.group_state(group).await?;
+        if is_same_group(&base, &theirs) && self.is_based_on(&base) {
+            self.steps.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
+            return Ok(());
+        }
+        let mut drafts = BTreeMap::new();
+        for (key, entry) in &base.members {
+            let origin = Origin { key: key.clone(), sweep: None, entry: entry.clone() };
+            drafts.insert(key.clone(), Arc::new(Draft::of(origin)));
+        }
+        let mut is_edited = false;
+        for (key, draft) in changes {
+            let before = base.significant_at(key);
+            if let Some(draft) = draft {
+                is_edited |=
+                    group.is_significant(key, draft.size) && before.is_none_or(|it| !has_content_of(draft, it));
+                drafts.insert(key.clone(), draft.clone());
+            } else {
+                is_edited |= before.is_some();
+                drafts.remove(key);
+            }
+        }
+        let members = drafts.iter().map(|(key, draft)| (key.clone(), outline(draft))).collect();
+        let ours = GroupState { group: group.clone(), members };
+        // Their change beats a removal and new metadata.
+        if !is_edited || is_same_group(&ours, &theirs) {
+            return Ok(());
+        }
+        let Some((_, newest)) = ours.newest() else { return Ok(()) };
+        let root = if theirs.is_empty() { Some(group.root().clone()) } else { self.copy_root(&ours, newest).await? };
+        let Some(root) = root else { return Ok(()) };
+        drafts.retain(|key, draft| !group.is_reader_trace(key, draft.size));
+        self.steps.extend(drafts.into_iter().map(|(key, draft)| (group.relocate(&key, &root), Some(draft))));
+        if root != *group.root() {
+            self.conflicts.push(Conflict { path: group.root().clone(), copy: root });
+        }
+        Ok(())
+    }
+
+    /// The mount's base may have another writer's version of a file that was changed here before.
+    fn is_based_on(&self, base: &GroupState) -> bool {
+        let view = self.takeover.volume.view();
+        let staged = base.group.members_in(view.changes());
+        staged
+            .iter()
+            .all(|(key, change)| base.significant_at(key).is_none_or(|it| change.based == Some(Version::of(it))))
+    }
+
+    /// A free name for the conflict copy of a group; `None` if an earlier attempt has made that copy.
+    async fn copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
+        let session = &self.takeover.volume.session;
+        let side = Side { files: None, device: session.host().into(), time_ms: session.now_ms() };
+        let mut number = 0;
+        loop {
+            number += 1;
+            let root = ours.fitting_root(copy_name(ours.group.root(), newest, &side, number));
+            if self.takeover.differences.contains_key(&root) {
+                continue;
+            }
+            if is_free(self.theirs, self.theirs.keys(), &self.theirs.root, &root).await? {
+                return Ok(Some(root));
+            }
+            let copy = GroupState { group: ours.group.at(root.clone()), members: ours.copied_to(&root) };
+            if is_same_group(&copy, &self.theirs.group_state(&copy.group).await?) {
+                return Ok(None);
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Stores a staged file in the new vault. Its unchanged parts come from that vault's copy, or else from the cache.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read, Seek, Write};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{Takeover, TakeoverError, is_copy};
+use crate::file_group::FileGroup;
+use crate::human;
+use crate::session::read::reader::Found;
+use crate::session::{Former, Progress, Reader, Span, Writer};
+use crate::vault::content::Pieces;
+use crate::vault::entry::{Content, Entry};
+use crate::volume::Event;
+use crate::volume::staging::{Draft, Scope, Version};
+
+type LocalSpan = Span<Box<dyn Read + Send>>;
+
+pub(super) struct Contents<'a> {
+    takeover: &'a Takeover,
+    /// The new vault's files.
+    theirs: &'a Reader,
+    /// The keys that the mount has changed or removed, by the version that its base has there.
+    sources: BTreeMap<Version, Vec<&'a Bytes>>,
+    scope: Scope,
+    pub(super) zeroed: Vec<Event>,
+}
+
+/// A file's spans, with the stored ones read from the cache.
+struct Spooled {
+    spans: Vec<LocalSpan>,
+    /// Holds the bytes from the cache. The spans read it in their order.
+    file: Arc<File>,
+    /// Bytes that the cache lacks. Zeros stand in for them.
+    lost: u64,
+}
+
+impl<'a> Contents<'a> {
+    pub(super) fn new(takeover: &'a Takeover, theirs: &'a Reader, scope: Scope) -> Self {
+        let mut sources = BTreeMap::<_, Vec<_>>::new();
+        for (key, entry) in &takeover.replaced {
+            sources.entry(Version::of(entry)).or_default().push(key);
+        }
+        Self { takeover, theirs, sources, scope, zeroed: Vec::new() }
+    }
+
+    /// The entry for a draft. `None` for a file that the mount has only renamed, and that another writer has changed or
+    /// removed since.
+    pub(super) async fn store(
+        &mut self,
+        writer: &mut Writer,
+        key: &Bytes,
+        draft: &Draft,
+    ) -> Result<Option<Entry>, TakeoverError> {
+        let progress = &Progress::default();
+        let spans = draft.spans(0..draft.size);
+        let (size, content) = match self.copy_of_origin(draft).await? {
+            Some(copy) if draft.is_unwritten() => (copy.size, copy.content),
+            Some(copy) => writer.splice(Former { entry: &copy, is_alive: true }, spans, None, progress).await?,
+            None => {
+                let spooled = self.spool(draft).await?;
+                if spooled.lost > 0 {
+                    if draft.is_unwritten() && self.is_single_file(key) {
+                        return Ok(None);
+                    }
+                    if self.scope != Scope::AcceptLoss {
+                        return Err(TakeoverError::Incomplete(human::name(&draft.origin.key)));
+                    }
+                    self.zeroed.push(Event::Zeroed(human::name(key), spooled.lost));
+                }
+                let unused = Former { entry: &Entry::dir(), is_alive: true };
+                writer.splice(unused, spooled.spans, None, progress).await?
+            }
+        };
+        Ok(Some(draft.metadata.onto(Entry { size, content, ..draft.origin.entry.clone() })))
+    }
+
+    fn is_single_file(&self, key: &Bytes) -> bool {
+        let differences = &self.takeover.differences;
+        FileGroup::of(key).is_some_and(|group| group.root() == key && group.members_in(differences).len() == 1)
+    }
+
+    /// An entry that is valid in the new vault, and has the contents that a draft began with.
+    async fn copy_of_origin(&self, draft: &Draft) -> Result<Option<Entry>, TakeoverError> {
+        let origin = &draft.origin;
+        if matches!(origin.entry.content, Content::Inline(_)) {
+            return Ok(Some(origin.entry.clone()));
+        }
+        let version = Version::of(&origin.entry);
+        let base = self.takeover.volume.base();
+        for key in self.sources.get(&version).into_iter().flatten().copied().chain([&origin.key]) {
+            // A staged origin has lost its metadata, so the base's entry is compared.
+            if let Some(stored) = base.reader.get(key).await?.filter(|stored| Version::of(stored) == version)
+                && let Some(copy) = self.theirs.get(key).await?.filter(|copy| is_copy(&stored, copy))
+            {
+                return Ok(Some(copy));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn spool(&self, draft: &Draft) -> Result<Spooled, TakeoverError> {
+        let file = Arc::new(tempfile::tempfile_in(self.takeover.volume.session.folder().path())?);
+        let mut spooled = Spooled { spans: Vec::new(), file, lost: 0 };
+        for span in draft.spans(0..draft.size) {
+            match span {
+                Span::Stored(range) => self.spool_range(&draft.origin.entry, range, &mut spooled).await?,
+                Span::Zeros(len) => spooled.spans.push(Span::Zeros(len)),
+                Span::Local(data, len) => spooled.spans.push(Span::Local(Box::new(data), len)),
+            }
+        }
+        spooled.file.rewind()?;
+        Ok(spooled)
+    }
+
+    async fn spool_range(&self, entry: &Entry, range: Range<u64>, spooled: &mut Spooled) -> Result<(), TakeoverError> {
+        let base = self.takeover.volume.base();
+        let reader = &base.reader;
+        let mut offset = range.start;
+        let mut pieces = Pieces::new(entry, range);
+        loop {
+            let (len, bytes) = match pieces.next(reader, reader.keys()).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(piece)) => {
+                    (piece.size() as u64, Found::default().read(reader, entry, offset, piece.size()).await.ok())
+                }
+                Err(_) => (pieces.skip(), None),
+            };
+            offset += len;
+            if let Some(bytes) = bytes {
+                spooled.file.write_all(&bytes)?;
+                spooled.spans.push(Span::Local(Box::new(spooled.file.clone()), len));
+            } else {
+                spooled.lost += len;
+                spooled.spans.push(Span::Zeros(len));
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Uploads the changes that were staged for a vault which another computer has moved to new words.
+
+use anyhow::Context as _;
+
+use super::start::open_folder;
+use super::teller::Teller;
+use crate::cli::context::Context;
+use crate::cli::failure;
+use crate::human;
+use crate::mount::{self, Place, Request, amount};
+use crate::session::{Session, VaultFolder};
+use crate::tasks::moving::predecessors;
+
+/// Opens the vault on this computer into which the `old` one has been moved, if this computer may write to it.
+pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Session> {
+    for name in context.home.vaults().ok()?.into_iter().filter(|name| name != old.folder().name()) {
+        let Ok(folder) = context.home.vault(&name) else { continue };
+        let Ok((new, cut_off)) = open_folder(context, &folder).await else { continue };
+        if cut_off.is_none() && replaced_folders(context, &new).await.iter().any(|it| it.name() == old.folder().name())
+        {
+            return Some(new);
+        }
+        new.close().await;
+    }
+    None
+}
+
+/// The folders of the vaults that have been moved into this one.
+async fn replaced_folders(context: &Context<'_>, new: &Session) -> Vec<VaultFolder> {
+    let names = context.home.vaults().unwrap_or_default();
+    if names.len() < 2 || new.may_change().is_err() {
+        return Vec::new();
+    }
+    let Ok(state) = new.state().await else { return Vec::new() };
+    let moved = predecessors(new, &state).await.unwrap_or_default();
+    let folders = names.iter().filter_map(|name| context.home.vault(name).ok());
+    folders.filter(|folder| folder.profile().is_ok_and(|profile| moved.contains(&profile.vault))).collect()
+}
+
+/// Commits the changes in a staging folder of the `old` vault to the `new` one, and removes that folder.
+pub(super) async fn take_over(
+    context: &Context<'_>,
+    old: &Session,
+    new: &Session,
+    place: &Place,
+    request: Request,
+) -> anyhow::Result<()> {
+    let path = human::path(place.mountpoint());
+    let staging = place.take().await?;
+    let waiting = staging.waiting();
+    if waiting.changes == 0 {
+        return Ok(());
+    }
+    let what = format!("{} made in {path}", amount(&waiting));
+    let mut teller = Teller::new(context.screen, place.mountpoint());
+    let taken = mount::upload_to_successor(old, new, place, staging, request, |news| teller.tell(news));
+    Box::pin(taken).await.with_context(|| format!("this machine keeps {what}"))?;
+    let old_name = old.folder().name();
+    let new_name = new.folder().name();
+    context.screen.note(format!("vault {old_name} has been moved into vault {new_name}, which now has {what}"));
+    Ok(())
+}
+
+/// Takes over what mounts have left in the vaults that a newly joined one replaces. It only warns of failures.
+pub(super) async fn take_over_all(context: &Context<'_>, new: &Session) {
+    for folder in replaced_folders(context, new).await {
+        if let Err(error) = Box::pin(take_over_vault(context, &folder, new)).await {
+            context.screen.warn(format!(
+                "changes still wait in vault {}, and 'potluck mount --flush' tries again: {}",
+                folder.name(),
+                failure::text(&error)
+            ));
+        }
+    }
+}
+
+async fn take_over_vault(context: &Context<'_>, folder: &VaultFolder, new: &Session) -> anyhow::Result<()> {
+    let mut places = Vec::new();
+    for place in Place::all(folder)? {
+        if place.report().await?.waiting.changes > 0 {
+            places.push(place);
+        }
+    }
+    // Opening the old vault may ask for its passphrase.
+    if places.is_empty() {
+        return Ok(());
+    }
+    let (old, _) = open_folder(context, folder).await?;
+    let mut result = Ok(());
+    for place in &places {
+        result = result.and(take_over(context, &old, new, place, Request::Flush).await);
+    }
+    old.close().await;
+    result
+}
