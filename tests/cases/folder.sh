@@ -303,7 +303,7 @@ case_snapshots_are_folders() {
     vault
     potluck backup f -q --host attic
     mounted m --refresh 1s
-    same "$(ls -A m)" .snapshots
+    silent ls -A m
     same "$(ls m/.snapshots | xargs)" "attic history ids latest"
     same "$(cat m/.snapshots/{latest,ids/*,attic/2*}"$here/f/a" | xargs)" "1 1 1"
     first=$(ls m/.snapshots/ids)

@@ -114,15 +114,15 @@ case_a_mounts_snapshots_are_stored_only_if_named() {
     mkdir m
     potluck mount m >m.log 2>&1 &
     eventually mountpoint m
-    same "$(ls -A m)" .snapshots
+    silent ls -A m
     ends 0 potluck backup f m
-    says "m/.snapshots shows a vault's snapshots"
     same "$(stored m)" ''
+    ends 0 potluck put -r m copy
+    same "$(potluck ls -R copy)" ''
+    echo live >m/live
     for named in m/.snapshots m; do
         potluck backup "$named" m/.snapshots
         ends 0 stored m
         says "[.]snapshots/ids/[0-9a-f]+$here/f/a"
     done
-    ends 0 potluck put -r m copy
-    same "$(potluck ls -R copy)" ''
 }

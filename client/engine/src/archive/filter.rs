@@ -9,7 +9,7 @@ use super::patterns::Patterns;
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::{Anchor, PathKind, SNAPPER, is_among_programs};
 use crate::os::metadata::lstat;
-use crate::os::{FileIdentity, NameBytes, mount_table};
+use crate::os::{FileIdentity, NameBytes};
 
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
@@ -24,7 +24,7 @@ const STORE_MARK: &[u8] = b"potsegmt";
 const SHELF: &str = "potluck-shards";
 
 /// The folder at the top of a mount that shows the snapshots: SEMANTICS.md, "Snapshots".
-const SNAPSHOTS_FOLDER: &str = ".snapshots";
+pub(super) const SNAPSHOTS_FOLDER: &str = ".snapshots";
 
 /// Rules that exclude files from a backup, in addition to patterns.
 #[derive(Debug, Clone, Default)]
@@ -120,12 +120,6 @@ impl Filter {
 pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
     let has = |wanted| names.iter().any(|(name, _)| name == wanted);
     (has(STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)) || (folder.ends_with(SHELF) && has(SHELF))
-}
-
-/// The folder of snapshots, if this is a mount that lists it. A mount does so only while it has no other name to list.
-pub(super) fn mounted_snapshots(folder: &Path, names: &[(OsString, bool)]) -> Option<PathBuf> {
-    let is_vault = || folder.canonicalize().ok().and_then(|top| mount_table::at(&top)).is_some_and(|at| at.is_vault);
-    (matches!(names, [(only, true)] if only == SNAPSHOTS_FOLDER) && is_vault()).then(|| folder.join(SNAPSHOTS_FOLDER))
 }
 
 /// Whether this name in a store's folder belongs to the store.

@@ -165,7 +165,6 @@ impl Upload<'_> {
             }
             checkpoint(writer, &self.put.progress, self.reporter).await?;
         }
-        walk.snapshots.iter().for_each(|folder| self.reporter.report(Event::MountedSnapshots(folder)));
         self.unmatched.retain(|name| walk.unmatched.contains(name));
         while !self.reading.is_empty() {
             self.store_next(writer).await?;

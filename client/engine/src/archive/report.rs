@@ -78,8 +78,6 @@ pub enum Event<'a> {
     Placeholders(u64),
     /// The backup skipped a node's store, or the blocks of a copy, in this folder.
     NodeStore(&'a Path),
-    /// The job skipped this folder, in which a mount shows its vault's snapshots.
-    MountedSnapshots(&'a Path),
     /// The backup skipped the file at `path`, as it holds a `secret`. It `was_stored` if the parent has the path.
     Secret { path: &'a Path, secret: Secret, was_stored: bool },
     /// The backup has tried its patterns on all paths, with this result.

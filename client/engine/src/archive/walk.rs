@@ -5,7 +5,7 @@ use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use super::databases::{ServerFolder, path_of};
-use super::filter::{CACHE_FILE, Filter, has_store, is_of_store, mounted_snapshots};
+use super::filter::{CACHE_FILE, Filter, SNAPSHOTS_FOLDER, has_store, is_of_store};
 use super::local::is_mount_point;
 use super::paths::{composed, join};
 use super::vanished::{Origin, Vanished};
@@ -105,8 +105,6 @@ pub struct Walk<'a> {
     vanished: Vanished,
     /// The node stores that a backup skipped. A vault that held its own shards would grow every night.
     pub(super) stores: Vec<PathBuf>,
-    /// The mounts' folders of snapshots that were skipped. Each snapshot of one would hold all earlier ones.
-    pub(super) snapshots: Vec<PathBuf>,
     /// The excluded names that a copy has not met yet.
     pub(super) unmatched: Vec<&'a OsString>,
     /// The folders that were left out for their kind.
@@ -162,7 +160,6 @@ impl<'a> Walk<'a> {
             only_folders: false,
             vanished: Vanished::default(),
             stores: Vec::new(),
-            snapshots: Vec::new(),
             unmatched: Vec::new(),
             omitted: Vec::new(),
             tagged: Vec::new(),
@@ -242,6 +239,7 @@ impl<'a> Walk<'a> {
             Ok((entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir())))
         });
         let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
+        self.add_named_snapshots(folder, &mut names);
         self.exclude_by_name(folder, &mut names);
         for database in DATABASES.iter().filter(|_| place == folder.path) {
             if names.iter().any(|(name, _)| name == database.always) {
@@ -265,11 +263,15 @@ impl<'a> Walk<'a> {
         Ok(next)
     }
 
-    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
-        if let Some(snapshots) = mounted_snapshots(&folder.path, names).filter(|path| !self.is_named_too(path)) {
-            self.snapshots.push(snapshots);
-            names.clear();
+    /// A mount does not list its folder of snapshots, which the user may have named beside the mount itself.
+    fn add_named_snapshots(&self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
+        let snapshots = folder.path.join(SNAPSHOTS_FOLDER);
+        if self.is_named_too(&snapshots) && names.iter().all(|(name, _)| name != SNAPSHOTS_FOLDER) {
+            names.push((SNAPSHOTS_FOLDER.into(), true));
         }
+    }
+
+    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
         match self.rules {
             Rules::Backup(filter) => {
                 names.retain(|(name, _)| !files::is_systems_own(&folder.path, name));

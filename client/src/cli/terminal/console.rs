@@ -208,8 +208,6 @@ impl Reporter for Screen {
                 human::count(files, "file")
             )),
             Event::NodeStore(path) => self.note(format!("{} {}", human::path(path), why_left_out(path))),
-            Event::MountedSnapshots(path) => self
-                .note(format!("{} shows a vault's snapshots, and is left out unless you name it", human::path(path))),
             Event::Secret { path, secret, was_stored } => warn_of_secret(self, path, secret, was_stored),
             Event::Patterns(warnings) => warn_of_patterns(self, &warnings),
             Event::WaitingForNodes { files, first, away, timeout } => self.warn(format!(

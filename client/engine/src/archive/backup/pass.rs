@@ -213,7 +213,6 @@ impl<'a> Pass<'a> {
 
     fn report_walk(&self, walk: &Walk<'_>) {
         walk.stores.iter().for_each(|store| self.reporter.report(Event::NodeStore(store)));
-        walk.snapshots.iter().for_each(|folder| self.reporter.report(Event::MountedSnapshots(folder)));
         self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
     }
 

@@ -138,10 +138,6 @@ impl Base {
         }
     }
 
-    pub(super) fn has_snapshots(&self) -> bool {
-        self.snapshots.keys().any(|folder| !folder.starts_with(HISTORY))
-    }
-
     /// Shows the snapshot that `before` shows, at the place where its tree is now.
     pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
         let id = |root: &Root| root.as_ref().map(|root| root.id);

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::Stat;
-use super::base::{SNAPSHOTS, Stop, after};
+use super::base::{Stop, after};
 use super::inodes::{ROOT, usual_number};
 use super::stat::shown;
-use super::{Met, SNAPSHOTS_NAME, View, implied};
+use super::{Met, View, implied};
 use crate::vault::entry::Kind;
 use crate::vault::path;
 use crate::vault::tree::Detail;
@@ -105,9 +105,6 @@ impl View {
             cursor.told.push((at, from.clone()));
             let (key, met) = match self.child(&folder, &mut from, &mut cursor.lacks, detail) {
                 Ok(Some(found)) => found,
-                Ok(None) if at == DOTS && folder.is_empty() && self.base.has_snapshots() => {
-                    (SNAPSHOTS.into(), Met::Staged(implied()))
-                }
                 Ok(None) if cursor.lacks => break Err(VolumeError::Failed.into()),
                 ended => break ended.map(drop),
             };
@@ -122,7 +119,6 @@ impl View {
                 let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
                 Stat { ino: number, kind: shown(met.kind()).unwrap_or(Kind::File), ..blank }
             };
-            let name = if key == SNAPSHOTS { SNAPSHOTS_NAME } else { name };
             if at - start > most || add(Line { offset: at, name, stat }) {
                 self.forget(stat.ino, counts.into());
                 break Ok(());
