@@ -14,6 +14,7 @@ mod rebase;
 mod room;
 mod search;
 pub mod settings;
+mod shortage;
 pub mod staging;
 pub mod takeover;
 mod uploads;
@@ -88,6 +89,7 @@ pub struct Volume {
     newest: watch::Sender<State>,
     pinned: Mutex<PinnedBases>,
     space: Mutex<Space>,
+    reclaimable: tokio::sync::Mutex<Option<shortage::Estimate>>,
     uploads: Mutex<Uploads>,
     /// One upload runs at a time. The value is the journal's position up to which all is committed.
     committed: tokio::sync::Mutex<u64>,
@@ -134,6 +136,7 @@ impl Volume {
             newest: watch::Sender::new(state.clone()),
             pinned: Mutex::default(),
             space: Mutex::new(space),
+            reclaimable: tokio::sync::Mutex::default(),
             uploads: Mutex::default(),
             committed: tokio::sync::Mutex::default(),
             rebasing: tokio::sync::Mutex::default(),

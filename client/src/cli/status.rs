@@ -253,6 +253,9 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
         }
     };
     table.fact("room for files", format!("about {}{limit}", human::size(room)));
+    if let Some(reclaimable) = status.reclaimable {
+        table.fact("", reclaimable.text());
+    }
     let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), human::chance(reports.odds.yearly_loss));
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");

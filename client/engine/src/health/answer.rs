@@ -135,6 +135,7 @@ impl Serialize for Status {
             "room": {
                 "cluster_bytes": reports.map(Reports::room),
                 "quota_bytes": self.room_by_quota(),
+                "reclaimable": self.reclaimable,
                 "limit": reports.and_then(Reports::room_limit),
             },
             "share": self.account(),

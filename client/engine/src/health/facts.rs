@@ -36,6 +36,7 @@ use crate::human;
 use crate::message::capital;
 use crate::session::{self, CatalogFault, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
 use crate::tasks::housekeeping::Chores;
+use crate::tasks::prune::reclaimable::ReclaimableSpace;
 use crate::tasks::{Observer, TaskError, waiting};
 use crate::volume::conflicts::{NotedConflict, open_conflicts};
 
@@ -67,6 +68,8 @@ pub struct Status {
     pub computer: Option<Computer>,
     /// The number of snapshots that were forgotten recently, if that is known.
     pub forgotten: Option<u64>,
+    /// The space that deleted data holds. It is estimated only if less room is left than the vault takes.
+    pub reclaimable: Option<ReclaimableSpace>,
     /// `None` until the vault is open.
     pub guard: Option<Guarded>,
     /// The profiles that this machine is to run every day.
@@ -152,8 +155,14 @@ impl Status {
                 .map(|kept| &kept.snapshot)
                 .filter(|last| last.complete && !last.is_of_present_files());
             let heard = session.exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
-            let (heard, ..) =
-                tokio::join!(heard, self.find_deletions(session, state), guard.search(session, state, patience));
+            let reclaimable = reclaimable_if_short(session, state, self.room());
+            let (heard, reclaimable, ..) = tokio::join!(
+                heard,
+                reclaimable,
+                self.find_deletions(session, state),
+                guard.search(session, state, patience)
+            );
+            self.reclaimable = reclaimable;
             self.club =
                 self.reports.iter().flat_map(|it| club::members(session, &it.overview, heard.clone())).collect();
         }
@@ -355,6 +364,20 @@ impl Status {
     pub fn last_backup(&self) -> Option<&ListedSnapshot> {
         self.backups.as_ref()?.last.as_ref()
     }
+}
+
+/// The estimate plans a prune, which is worth its cost only when `room` is getting short.
+async fn reclaimable_if_short(
+    session: &Session,
+    state: &session::State,
+    room: Option<u64>,
+) -> Option<ReclaimableSpace> {
+    let scheme = session.scheme();
+    let stored = session.on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
+    if room? >= stored {
+        return None;
+    }
+    ReclaimableSpace::estimate(session, state, 0).await
 }
 
 /// The reasons why a state may not be the newest, as messages.

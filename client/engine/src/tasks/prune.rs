@@ -3,6 +3,8 @@
 //! [`Prune::plan`], [`Prune::accept`] and [`AcceptedPrune::run`] follow each other, so no guard can be left out.
 
 pub(super) mod mending;
+#[doc(hidden)]
+pub mod reclaimable;
 
 use std::time::Duration;
 

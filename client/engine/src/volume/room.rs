@@ -185,11 +185,11 @@ impl Volume {
             match self.fit(len)? {
                 Fit::Now => return Ok(()),
                 Fit::Ahead if began.elapsed() >= PACED => return Ok(()),
-                Fit::Refused if self.space.lock().is_bound_by_quota() => {
-                    break "the vault's quota is used up: remove files and run 'potluck prune', or ask for more";
-                }
                 Fit::Refused => {
-                    break "the machines' disks are full: remove files and run 'potluck prune', or ask for more space";
+                    let is_quota = self.space.lock().is_bound_by_quota();
+                    let cause = if is_quota { "the vault's quota is used up" } else { "the machines' disks are full" };
+                    self.fail(Box::pin(self.explain_shortage(cause)).await);
+                    return Err(VolumeError::NoSpace);
                 }
                 Fit::Full if is_stuck && self.has_garbage() => {
                     self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;

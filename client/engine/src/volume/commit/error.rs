@@ -45,19 +45,21 @@ pub enum UploadError {
     /// The quota has no room for the changes. Removals do not wait for them.
     #[error(
         "the vault's quota has no room for the mount's new data: ask for more space, move new files out of the mount, \
-         or remove others and run 'potluck prune'"
+         or remove others. {FREEING}"
     )]
     OverQuota(SessionError),
     /// The nodes have no room for the changes. Removals do not wait for them.
     #[error(
         "the machines' disks have no room for the mount's new data: ask for more space, move new files out of the \
-         mount, or remove others and run 'potluck prune'"
+         mount, or remove others. {FREEING}"
     )]
     Full(SessionError),
     /// The local disk failed.
     #[error("the staging on this machine's disk: {0}")]
     Disk(#[from] io::Error),
 }
+
+const FREEING: &str = "'potluck prune --now' frees the space of deleted files at once";
 
 const ACCEPT: &str = "'potluck mount --flush --accept-loss' uploads the file with zeros in their place";
 

@@ -1,0 +1,68 @@
+//! Finds out how much space deleted data holds, and says how to free it.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::human;
+use crate::session::{Session, State};
+use crate::tasks::prune::MAX_UNUSED;
+
+/// How long the estimate may take. The catalog keeps its progress, so a later attempt gets further.
+const DEADLINE: Duration = Duration::from_secs(3);
+
+/// Deleted data is worth naming if it is at least one part in so many of what the nodes store.
+const SIGNIFICANT: u64 = 100;
+
+/// The space that a prune without the grace period would free, whether or not an earlier prune has marked it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ReclaimableSpace {
+    /// Bytes of files, without parity.
+    pub bytes: u64,
+    /// The vault has a deletion grace period, so an ordinary prune frees nothing at once.
+    pub has_grace_period: bool,
+}
+
+impl ReclaimableSpace {
+    /// `None` if it is insignificant, or not known in time. Up to `uploading` bytes of files may be on the nodes for a
+    /// commit that is still to come.
+    pub(crate) async fn estimate(session: &Session, state: &State, uploading: u64) -> Option<Self> {
+        let plan = Box::pin(session.plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
+        let both = async { tokio::join!(plan, session.on_nodes()) };
+        let (plan, on_nodes) = tokio::time::timeout(DEADLINE, both).await.ok()?;
+        let plan = plan.ok()?;
+        // What an unreadable part needs is unknown, and would count as deleted.
+        if !plan.losses.all.is_empty() {
+            return None;
+        }
+        let scheme = session.scheme();
+        let without_parity = |shard_bytes: u64| shard_bytes / scheme.n() as u64 * scheme.k() as u64;
+        let stored = without_parity(on_nodes?);
+        let unneeded = stored.saturating_sub(without_parity(plan.on_nodes));
+        let bytes = unneeded.saturating_sub(uploading).saturating_add(plan.freed);
+        (bytes > stored / SIGNIFICANT).then(|| Self { bytes, has_grace_period: !session.guard().delay.is_zero() })
+    }
+
+    /// The amount and the command that frees it, as a part of a sentence.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let size = human::size(self.bytes);
+        if self.has_grace_period {
+            format!("deleted data holds about {size} until its grace period ends: {FREE_NOW}")
+        } else {
+            format!("deleted data holds about {size}: 'potluck prune' frees it")
+        }
+    }
+}
+
+const FREE_NOW: &str = "'potluck prune --now' frees it at once, with your 24 words";
+
+/// How to free space by removing files, as a part of a sentence.
+pub(crate) fn removal_advice(session: &Session) -> String {
+    if session.guard().delay.is_zero() {
+        "remove files and run 'potluck prune'".into()
+    } else {
+        format!("remove files. Deleted data holds its space until its grace period ends, but {FREE_NOW}")
+    }
+}
