@@ -6,6 +6,8 @@
 
 mod anchor;
 mod control;
+mod erase_protocol;
+pub(crate) mod erasing;
 mod error;
 mod filesystem;
 mod keeper;

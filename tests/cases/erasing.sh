@@ -117,6 +117,26 @@ case_a_database_goes_with_its_logs_for_good_and_the_last_folder_stays() {
     same "$(potluck ls --snapshot latest "$here/f" | xargs)" 'a link travel-journal'
 }
 
+case_live_files_go_with_their_conflict_copies_and_journals() {
+    local mark='(conflict desk 2027-01-05)' name
+    vault
+    printf 'SQLite format 3\0' >f/chat
+    truncate -s 4k f/chat
+    for name in d/a.db "d/a $mark.db" "d $mark/a.db"; do
+        potluck put f/chat "$name"
+        echo rows | potluck put - "$name-wal"
+    done
+    for name in "d/a $mark.txt" 'd/a (conflict of interest).db'; do echo kept | potluck put - "$name"; done
+    ends 0 potluck forget --erase /d/a.db
+    says 'conflict copy /d/a .conflict desk 2027-01-05..db goes too'
+    same "$(potluck ls d | xargs)" "a $mark.txt a (conflict of interest).db"
+    same "$(potluck ls -R | grep -c '[^/]$')" 2
+
+    # A copy is found after its original has gone.
+    potluck forget --erase /d/a.txt
+    same "$(potluck ls d)" 'a (conflict of interest).db'
+}
+
 case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
     local nightly=keys/default/nightly.toml
     vault

@@ -4,26 +4,30 @@
 
 mod contents;
 pub mod exclusions;
+mod live_path;
 mod other_places;
 mod rewriting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use bytes::Bytes;
 use potluck_proto::id::StripeId;
 use potluck_proto::text::same_name;
 use serde::Serialize;
 
 use self::contents::ErasedContents;
+pub use self::live_path::LivePath;
+pub(crate) use self::live_path::is_version_of;
 pub use self::other_places::OtherPlaces;
 use self::rewriting::{Extent, Target};
-use crate::archive::hosts;
+use crate::archive::{databases, hosts};
 use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::nightly::{AgentFile, Journal};
 use crate::session::gifts::GiftRecord;
-use crate::session::{Erasures, ListedSnapshot, Progress, Session, State, Writer};
+use crate::session::{Erasures, ListedSnapshot, Progress, Reader, Session, State, Writer};
 use crate::tasks::NEWEST_STATE;
 use crate::tasks::prune::{Prune, PruneOptions};
 use crate::tasks::{Notice, Observer, TaskError, waiting};
@@ -32,10 +36,23 @@ use crate::vault::snapshot::Snapshot;
 /// What to erase.
 pub struct Erasure {
     target: Target,
-    /// Only from the backups of the computer with this name. Without one it is this computer, and the others lose
-    /// only the contents that this one has had there too.
-    host: Option<String>,
+    reach: Reach,
 }
+
+/// Where a path is erased.
+#[derive(PartialEq, Eq)]
+enum Reach {
+    /// The live files and this computer's backups. Other computers lose only the contents that this one has had too.
+    Everywhere,
+    /// The backups of the computer with this name.
+    Host(String),
+    /// The live files and their snapshots. A file on a disk that is named like a conflict copy is another file.
+    LiveFiles,
+}
+
+/// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
+#[must_use]
+pub struct Rewritten(ErasedContents);
 
 /// What an erasure would take.
 #[derive(Debug, Default, Serialize)]
@@ -55,6 +72,11 @@ pub struct ErasePreview {
     /// The files beside it that go too, by what their names add to its name.
     pub companions: &'static [&'static str],
     pub in_present_files: bool,
+    /// The keys of its conflict copies in the live files and their snapshots. They go too.
+    #[serde(skip)]
+    pub conflict_copies: BTreeSet<Bytes>,
+    /// A change to it waits in a mount on this computer. The caller finds that out.
+    pub is_staged: bool,
     /// The open gifts of that path, or of one above or below it.
     pub gifts: Vec<String>,
     /// The other open gifts. Each ends too if it keeps stripes that may hold the path.
@@ -75,7 +97,18 @@ pub struct Erased {
 impl ErasePreview {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.snapshots.is_empty() && !self.in_present_files && self.gifts.is_empty()
+        !self.changes_vault() && self.conflict_copies.is_empty() && !self.is_staged
+    }
+
+    /// Whether a mount shows the path or a copy of it. Otherwise the erasure need not wait for any mount's upload.
+    #[must_use]
+    pub fn concerns_mounts(&self) -> bool {
+        self.in_present_files || self.is_staged || !self.conflict_copies.is_empty()
+    }
+
+    /// Whether the path itself is in the vault.
+    fn changes_vault(&self) -> bool {
+        !self.snapshots.is_empty() || self.in_present_files || !self.gifts.is_empty()
     }
 
     /// The times of the first and of the last snapshot.
@@ -97,7 +130,13 @@ fn refuse<T>(why: &str) -> Result<T, TaskError> {
 impl Erasure {
     /// `path` is in the form of a snapshot's paths.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
-        Ok(Self { target: Target::of(path)?, host })
+        Ok(Self { target: Target::of(path)?, reach: host.map_or(Reach::Everywhere, Reach::Host) })
+    }
+
+    /// The path among the live files, unless it is erased only from one computer's backups.
+    #[must_use]
+    pub fn live_path(&self) -> Option<LivePath> {
+        if self.reach == Reach::Everywhere { LivePath::new(self.target.file()).ok() } else { None }
     }
 
     /// Whether an earlier erasure on this computer has left something to repack.
@@ -114,13 +153,16 @@ impl Erasure {
     /// Whether the path goes out of a snapshot whatever it has there.
     fn erases_entirely(&self, session: &Session, listed: &ListedSnapshot) -> bool {
         let snapshot = &listed.snapshot;
-        match (&self.host, signer_of(listed)) {
-            (Some(host), _) => same_name(host, &snapshot.host),
+        match (&self.reach, signer_of(listed)) {
+            (Reach::Host(host), _) => same_name(host, &snapshot.host),
             // The present files belong to all computers.
             _ if snapshot.is_of_present_files() => true,
             // Neither sign is enough alone: two computers can have one name, and a clone has its original's key.
-            (None, Some(device)) => own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host),
-            (None, None) => hosts::is_noted(session, &snapshot.host),
+            (Reach::LiveFiles, _) => false,
+            (Reach::Everywhere, Some(device)) => {
+                own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host)
+            }
+            (Reach::Everywhere, None) => hosts::is_noted(session, &snapshot.host),
         }
     }
 
@@ -140,14 +182,22 @@ impl Erasure {
         let tree_of = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot)).with_catalog();
         let mut preview = ErasePreview { contents, ..ErasePreview::default() };
         let present = session.reader(state);
-        if let (None, Some(bytes)) = (&self.host, self.target.bytes_in(&present).await?) {
+        if !matches!(self.reach, Reach::Host(_))
+            && let Some(bytes) = self.target.bytes_in(&present).await?
+        {
             preview.bytes = bytes;
             preview.in_present_files = true;
+        }
+        if let Some(path) = self.live_path() {
+            preview.conflict_copies = path.copies_in(&present).await?;
+            for listed in all.iter().filter(|listed| listed.snapshot.is_of_present_files()) {
+                preview.conflict_copies.extend(path.copies_in(&tree_of(listed)).await?);
+            }
         }
         let mut holders = Vec::new();
         for listed in all {
             let is_entire = self.erases_entirely(session, &listed);
-            if (is_entire || self.host.is_none())
+            if (is_entire || self.reach == Reach::Everywhere)
                 && let Some(bytes) = self.target.bytes_in(&tree_of(&listed)).await?
             {
                 holders.push((listed, bytes, is_entire));
@@ -186,7 +236,7 @@ impl Erasure {
             preview.ids.push(listed.id.clone());
             preview.snapshots.push((listed, extent));
         }
-        if links > 0 && links == preview.ids.len() {
+        if self.reach != Reach::LiveFiles && links > 0 && links == preview.ids.len() {
             return refuse("that is only a link. Name the file or folder that it leads to");
         }
         for gift in GiftRecord::open(session, state).await? {
@@ -206,16 +256,29 @@ impl Erasure {
         Ok(other_places::find(&self.target, preview, session, state).await?)
     }
 
+    /// Removes the path and its conflict copies from the snapshots and the live files.
+    pub async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<Rewritten, TaskError> {
+        session.may_remove()?;
+        let preview = Box::pin(self.rewrite_path(session, observer)).await?;
+        for copy in &preview.conflict_copies {
+            let erasure = Self { target: Target::of(copy)?, reach: Reach::LiveFiles };
+            Box::pin(erasure.rewrite_path(session, observer)).await?;
+        }
+        Ok(Rewritten(preview.contents))
+    }
+
+    /// Removes the bytes from this computer's caches and from the cluster, and checks the result.
+    ///
     /// With `now`, it also ends the delay of all that has been deleted, for which the session needs the vault's words.
-    pub async fn run(
+    pub async fn finish(
         &self,
         session: &Session,
+        Rewritten(contents): Rewritten,
         now: bool,
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<Erased, TaskError> {
-        session.may_remove()?;
-        let contents = Box::pin(self.rewrite(session, observer)).await?;
+        Box::pin(session.forget_cached(&session.state().await?)).await?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
@@ -223,6 +286,7 @@ impl Erasure {
         if !self.preview_after(session, &state, contents).await?.is_empty() {
             return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
         }
+        session.forget_erased_names(&state).await?;
         let needed = session.needed_stripes(&state).await?;
         Erasures::change(session.folder(), |it| {
             it.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
@@ -253,13 +317,13 @@ impl Erasure {
         Ok(ended)
     }
 
-    /// Replaces all snapshots in one commit. Returns the contents that other computers' snapshots have lost too.
-    async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<ErasedContents, TaskError> {
+    /// Replaces all snapshots in one commit. Returns what it has gone by.
+    async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let state = writer.settle().await?.clone();
         let preview = self.preview(session, &state).await?;
-        if preview.is_empty() {
-            return Ok(preview.contents);
+        if !preview.changes_vault() {
+            return Ok(preview);
         }
         let vault = session.folder();
         let mut journal = Journal::read(vault);
@@ -274,7 +338,7 @@ impl Erasure {
             losses.for_each(|loss| loss.before.clone_from(&id));
         }
         if preview.in_present_files {
-            writer.remove(self.target.file(), true).await?;
+            self.remove_live(&mut writer, &session.reader(&state)).await?;
         }
         // After the commit, nothing could tell any more which stripes held the path.
         let stripes = writer.stripes_with_dropped_data().await?;
@@ -284,15 +348,29 @@ impl Erasure {
             let replaced = preview.snapshots.iter().map(|(old, _)| Snapshot::identity(&old.snapshot));
             erasures.add_replaced(replaced, session.now_ms());
         })?;
-        session.forget_cached(preview.in_present_files)?;
         writer.commit().await?;
-        if let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete) {
+        if self.reach != Reach::LiveFiles
+            && let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete)
+        {
             exclusions::note_erased(session, &self.target.name, newest)?;
         }
         ended.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
         if !journal.chores.shrunk.is_empty() {
             journal.write(vault).map_err(io::Error::other)?;
         }
-        Ok(preview.contents)
+        Ok(preview)
+    }
+
+    /// Removes the path from the `live` files, with its journals if it is a database.
+    async fn remove_live(&self, writer: &mut Writer, live: &Reader) -> Result<(), TaskError> {
+        if self.target.is_database_in(live).await? {
+            for journal in COMPANION_SUFFIXES.map(|suffix| databases::key_of(self.target.file(), suffix)) {
+                if live.get(&journal).await?.is_some() {
+                    writer.remove_entry(journal).await?;
+                }
+            }
+        }
+        writer.remove(self.target.file(), true).await?;
+        Ok(())
     }
 }

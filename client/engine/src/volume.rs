@@ -5,6 +5,7 @@
 
 mod commit;
 pub mod conflicts;
+mod erasing;
 mod error;
 mod line;
 mod offline;
@@ -31,6 +32,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::commit::UploadError;
 use self::conflicts::{new_conflicts, note_conflicts};
+pub use self::erasing::UploadPause;
 pub use self::error::VolumeError;
 use self::line::may_be_absence;
 use self::offline::PinnedBases;
@@ -324,7 +326,7 @@ impl Volume {
     }
 
     /// Tells the user why a program gets an error.
-    fn fail(&self, why: impl ToString) -> VolumeError {
+    pub fn fail(&self, why: impl ToString) -> VolumeError {
         let why = why.to_string();
         tracing::warn!(why, "a request of the mount failed");
         self.tell(Event::Failed(why));

@@ -43,6 +43,8 @@ pub enum Request {
     Yield,
     /// Like `Flush`, with zeros in the place of stored parts that are lost.
     AcceptLoss,
+    /// The steps of erasing a path follow, which have messages of their own.
+    Erase,
 }
 
 /// The state of a staging folder.
@@ -104,8 +106,12 @@ impl Line {
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        self.receive_within(SILENCE).await
+    }
+
+    pub(super) async fn receive_within<T: DeserializeOwned>(&mut self, limit: Duration) -> io::Result<T> {
         let mut line = Vec::new();
-        timeout(SILENCE, (&mut self.0).take(MESSAGE_LIMIT).read_until(b'\n', &mut line)).await??;
+        timeout(limit, (&mut self.0).take(MESSAGE_LIMIT).read_until(b'\n', &mut line)).await??;
         Ok(serde_json::from_slice(&line)?)
     }
 }

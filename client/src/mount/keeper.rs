@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::control::{Line, PACE, Reply, Report, Request};
+use super::erase_protocol;
 use super::error::MountError;
 use super::kernel::Attachment;
 use super::news::{News, amount};
@@ -187,6 +188,9 @@ impl Shared {
 
     async fn serve_caller(self: Arc<Self>, mut line: Line) -> Option<()> {
         let request = line.receive().await.ok()?;
+        if request == Request::Erase {
+            return erase_protocol::serve(line, &self.volume).await.ok();
+        }
         let finished = Notify::new();
         let work = async {
             let answer = self.carry_out(request).await;
@@ -225,7 +229,7 @@ impl Shared {
 
     async fn carry_out(&self, request: Request) -> Answer {
         match (request, self.attachment()) {
-            (Request::Status, _) => Some(Ok(())),
+            (Request::Status | Request::Erase, _) => Some(Ok(())),
             (Request::Flush, Some(_)) => self.flush(Scope::All).await,
             (Request::AcceptLoss, _) => self.flush(Scope::AcceptLoss).await,
             (Request::Unmount, Some(attachment)) => {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, exclusions};
+use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, Rewritten, exclusions};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_engine::recovery::Recovery;
@@ -13,9 +13,19 @@ use potluck_proto::text::same_name;
 use crate::human;
 use crate::machine::MachineError;
 use crate::machine::agent_folder::AgentFolder;
+#[cfg(unix)]
+use crate::mount::erasing::{self as stagings, StagingsErased};
 use crate::os::names;
 use crate::session::{Copies, Home, Progress, Session};
 use crate::tasks::{Observer, waiting};
+
+/// Windows has no stagings.
+#[cfg(not(unix))]
+#[derive(Default)]
+struct StagingsErased {
+    had_changes: bool,
+    warnings: Vec<String>,
+}
 
 /// A path that is about to be erased.
 pub(crate) struct Erasing<'a> {
@@ -33,6 +43,14 @@ impl<'a> Erasing<'a> {
         let erasure = Erasure::of(path, host.clone())?;
         let state = session.state().await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
+        #[cfg(unix)]
+        let preview = {
+            let mut preview = preview;
+            if let Some(path) = erasure.live_path() {
+                preview.is_staged = stagings::is_staged(session, &path).await?;
+            }
+            preview
+        };
         let other_places = match preview.is_empty() {
             true => OtherPlaces::default(),
             false => Box::pin(erasure.other_places(&preview, session, &state)).await?,
@@ -71,6 +89,11 @@ impl<'a> Erasing<'a> {
         all.extend((*emptied > 0).then(|| format!("Backups of nothing else are deleted: {emptied} of them.")));
         all.extend((!companions.is_empty()).then(|| "It is a database, so its logs go with it.".into()));
         all.extend(in_present_files.then(|| format!("{name} also goes out of the vault's present files.")));
+        let copies = self.preview.conflict_copies.iter();
+        all.extend(copies.map(|copy| format!("Its conflict copy /{} goes too.", human::name(copy))));
+        if self.preview.is_staged {
+            all.push("The changes to it that wait in a mount on this computer are discarded.".into());
+        }
         all.extend(self.preview.gifts.iter().map(|gift| format!("That ends {gift}, but not what was received.")));
         all.extend(self.preview.other_gifts.iter().map(|gift| format!("That may end {gift} too.")));
         all.push(format!("That frees about {}, unless other files have the same contents.", human::size(*bytes)));
@@ -108,8 +131,12 @@ impl<'a> Erasing<'a> {
         let edited = self.edited_profile()?;
         edited.iter().try_for_each(|profile| exclusions::leave_out(self.session, &self.path, profile))?;
         let is_left_out = edited.is_some();
-        let erased = Box::pin(self.erasure.run(self.session, now, progress, observer)).await;
-        let erased = erased.context(Message::plain(match is_left_out {
+        let erased = async {
+            let (rewritten, stagings) = Box::pin(self.rewrite(observer)).await?;
+            let erased = Box::pin(self.erasure.finish(self.session, rewritten, now, progress, observer)).await?;
+            anyhow::Ok((erased, stagings))
+        };
+        let (erased, stagings) = erased.await.context(Message::plain(match is_left_out {
             true => "the nightly backup leaves the path out now, but the erasure has not ended",
             false => "the erasure has not ended",
         }))?;
@@ -130,8 +157,12 @@ impl<'a> Erasing<'a> {
         }];
         said.extend(self.name_kept_files().map(Message::plain));
         said.extend(self.name_other_places().into_iter().map(Message::plain));
-        let is_unique =
-            self.host.is_none() && is_complete && self.other_places.is_complete && self.other_places.paths.is_empty();
+        // The search for other places has not seen what the mounts have uploaded since.
+        let is_unique = self.host.is_none()
+            && is_complete
+            && !stagings.had_changes
+            && self.other_places.is_complete
+            && self.other_places.paths.is_empty();
         said.extend(is_unique.then(|| Message::folded("No other file in your backups has just the same contents.")));
         said.extend(is_left_out.then(|| Message::plain("This computer's nightly backup leaves it out from now on.")));
         if !is_left_out || !is_complete || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
@@ -146,7 +177,24 @@ impl<'a> Erasing<'a> {
         said.push(Message::folded(TRASH));
         said.extend((!Copies::of(vault).all.is_empty()).then(|| Message::plain(COPIES)));
         said.extend((erased.blocks_left > 0).then(|| Message::plain(UNFINISHED)));
+        said.extend(stagings.warnings.into_iter().map(Message::plain));
         Ok((erased, said))
+    }
+
+    /// Removes the path from the vault, and then from the stagings. Those upload nothing in between.
+    async fn rewrite(&self, observer: &dyn Observer) -> anyhow::Result<(Rewritten, StagingsErased)> {
+        #[cfg(unix)]
+        if self.preview.concerns_mounts()
+            && let Some(path) = self.erasure.live_path()
+        {
+            let paused =
+                waiting(observer, "a mount's upload to end", stagings::PausedStagings::pause(self.session)).await?;
+            let rewritten = self.erasure.rewrite(self.session, observer).await?;
+            let removed =
+                waiting(observer, "the mounts to upload their other changes", paused.remove(self.session, &path));
+            return Ok((rewritten, removed.await?));
+        }
+        Ok((self.erasure.rewrite(self.session, observer).await?, StagingsErased::default()))
     }
 
     /// This computer's nightly profile without the path, if it can be edited. It is not saved.

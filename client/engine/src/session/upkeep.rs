@@ -5,6 +5,7 @@ pub(super) mod checking;
 pub(super) mod copies;
 pub(super) mod devices;
 pub(in crate::session) mod ending;
+mod erased;
 mod footprints;
 mod last_backups;
 pub(super) mod losses;

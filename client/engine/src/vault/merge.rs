@@ -314,14 +314,23 @@ pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) ->
 pub(crate) fn marked_name(path: &[u8], mark: &str) -> Bytes {
     let (dir, slash) = (path::parent(path), if path.ends_with(b"/") { &b"/"[..] } else { b"" });
     let name = path::name(path);
-    // A leading dot does not start an extension, and a very long suffix is not one either.
-    let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
-    let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
+    let (stem, extension) = name.split_at(stem_len(name));
     let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
     let file = [clip(stem, room), mark.as_bytes(), extension, slash].concat();
     // If the path is still too long, put the copy in the root.
     let dir = if dir.len() + file.len() > PATH_LIMIT { b"" } else { dir };
     [dir, &file].concat().into()
+}
+
+/// A leading dot does not start an extension, and a very long suffix is not one either.
+fn stem_len(name: &[u8]) -> usize {
+    let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
+    dot.unwrap_or(name.len())
+}
+
+/// How the names of a name's conflict copies begin, unless they had to be shortened.
+pub(crate) fn copy_prefix(name: &[u8]) -> Vec<u8> {
+    [&name[..stem_len(name)], MARK.as_bytes()].concat()
 }
 
 /// The path of which a key is a conflict copy, as far as its name tells.

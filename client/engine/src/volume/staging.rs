@@ -340,6 +340,11 @@ impl Staging {
         self.changes.memory >= MEMORY_LIMIT
     }
 
+    /// Ends the journal's current file, so that later writes do not keep it on the disk.
+    pub(super) fn end_segment(&mut self) {
+        self.journal.end_segment_from(0);
+    }
+
     /// Whether a checkpoint would free space.
     pub(super) fn has_garbage(&self) -> bool {
         self.journal.unused().next().is_some()

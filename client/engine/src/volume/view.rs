@@ -6,6 +6,7 @@
 mod base;
 mod contents;
 mod databases;
+mod erased;
 mod inodes;
 mod listing;
 mod names;
@@ -21,7 +22,8 @@ use bytes::Bytes;
 pub use self::base::{Base, Nodes, Stop, snapshot_folders};
 use self::base::{SNAPSHOTS, after};
 pub use self::contents::{Access, Allocation};
-use self::inodes::{Inodes, Link, ROOT};
+pub(super) use self::inodes::ROOT;
+use self::inodes::{Inodes, Link};
 use self::listing::{Cursor, WATCHED_FOLDERS};
 pub use self::listing::{Line, Listing};
 pub use self::names::New;

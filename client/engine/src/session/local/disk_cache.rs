@@ -3,6 +3,7 @@
 //! The cache never fails a read: an absent, damaged or unreadable page is a miss. A read never waits for a write, and
 //! races a slow disk against the cluster.
 
+mod eviction;
 mod files;
 
 use std::io;
@@ -21,6 +22,7 @@ use potluck_proto::transport::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+pub(in crate::session) use self::eviction::Eviction;
 use self::files::{Files, Item, Wait};
 pub(in crate::session) use self::files::{Route, last_limit, mark_as_cache};
 use crate::vault::pages::Pages;

@@ -173,29 +173,6 @@ impl Session {
         self.fetch_names_soon(heads);
     }
 
-    /// Empties the cache on disk and the previews, as they may hold erased files. The offline state goes too if it
-    /// `names_them`.
-    pub(crate) fn forget_cached(&self, names_them: bool) -> io::Result<()> {
-        let unless_absent = |done: io::Result<()>| match done {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
-        };
-        let folder = self.inner.folder.owners_or_own();
-        // A running mount keeps the file open.
-        let data = std::fs::File::options().write(true).open(folder.path().join("cache/data"));
-        unless_absent(data.and_then(|file| file.set_len(0)))?;
-        for folder in [&folder, &self.inner.folder] {
-            unless_absent(std::fs::remove_dir_all(folder.path().join("previews")))?;
-        }
-        if names_them {
-            for file in [NEWEST, DURABLE] {
-                unless_absent(std::fs::remove_file(self.cache_file(file)))?;
-            }
-            self.unpin_all_bases();
-        }
-        Ok(())
-    }
-
     /// Whether a file should get these heads.
     fn is_behind(&self, file: &str, heads: &[SignedHead]) -> bool {
         let is_current = |kept: Vec<SignedHead>| is_newer(&kept, heads) || encode_heads(&kept) == encode_heads(heads);

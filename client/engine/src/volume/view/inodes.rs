@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::vault::path::PATH_LIMIT;
 use crate::volume::staging::Version;
 
-pub(super) const ROOT: u64 = 1;
+pub(in crate::volume) const ROOT: u64 = 1;
 
 /// Whether an inode's name still leads to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

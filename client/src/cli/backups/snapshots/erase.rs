@@ -80,6 +80,8 @@ pub(super) async fn erase(
     }
     let mut object = json!(erasing.preview);
     object["other_places"] = erasing.other_places.paths.iter().map(|path| String::from_utf8_lossy(path)).collect();
+    let copies = erasing.preview.conflict_copies.iter();
+    object["conflict_copies"] = copies.map(|key| format!("/{}", String::from_utf8_lossy(key))).collect();
     let mut code = ExitCode::Success;
     if !dry_run {
         if now && !session.guard().delay.is_zero() {

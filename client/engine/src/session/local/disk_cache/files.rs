@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use potluck_proto::buffers::PAGE;
@@ -34,6 +35,9 @@ const SPARED: (u64, u64) = (128 << 20, 4 << 30);
 
 /// Where the index has the limit that the cache was last opened with.
 const LIMIT_AT: u64 = 8;
+
+/// Bytes that are zeroed in one write.
+const ZEROED: u64 = 1 << 20;
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -100,6 +104,35 @@ impl Files {
             tracing::debug!(%error, "cannot note the limit of the cache");
         }
         Ok(files)
+    }
+
+    /// Opens the files as they are, and keeps other writers out until they are closed. `None` if `data` is empty.
+    pub(super) fn lock_existing(folder: &Path) -> io::Result<Option<Self>> {
+        if !folder.join("data").try_exists()? {
+            return Ok(None);
+        }
+        let index = durable::open(&folder.join("index"))?;
+        let data = durable::open(&folder.join("data"))?;
+        index.lock()?;
+        let buckets = (index.metadata()?.len() / BUCKET as u64).saturating_sub(1).max(1);
+        let limit = data.metadata()?.len();
+        Ok((limit > 0).then_some(Self { index, data, direct: None, buckets, limit }))
+    }
+
+    /// Durably overwrites `data` with zeros, except for the `kept` ranges, which are sorted by their starts.
+    pub(super) fn zero_all_but(&self, kept: &[Range<u64>]) -> io::Result<()> {
+        let zeros = vec![0; ZEROED as usize];
+        let mut at = 0;
+        for range in kept {
+            while at < range.start {
+                let len = ZEROED.min(range.start - at);
+                self.data.write_all_at(&zeros[..len as usize], at)?;
+                at += len;
+            }
+            at = at.max(range.end);
+        }
+        self.data.set_len(at.min(self.limit))?;
+        durable::sync_data(&self.data)
     }
 
     /// The offset of a label's bucket, and the mark of its slot.

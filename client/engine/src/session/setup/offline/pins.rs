@@ -69,10 +69,4 @@ impl Session {
         };
         heads.filter(|heads| !heads.is_empty())
     }
-
-    pub(super) fn unpin_all_bases(&self) {
-        for folder in self.staging_folders() {
-            pin_bases(&folder, &[]);
-        }
-    }
 }
