@@ -13,8 +13,11 @@ mod filesystem;
 mod keeper;
 mod kernel;
 mod leftovers;
+mod logind;
 mod news;
+mod page_cache;
 mod place;
+mod suspend;
 mod translate;
 mod waiter;
 

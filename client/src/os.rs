@@ -2,6 +2,8 @@
 
 #![cfg_attr(not(feature = "embedded"), allow(dead_code, unused_imports, reason = "some are only for a node"))]
 
+#[cfg(unix)]
+pub(crate) mod dbus;
 pub(crate) mod drive;
 #[cfg(unix)]
 mod unix;
@@ -11,9 +13,9 @@ pub(crate) mod windows;
 pub(crate) use potluck_engine::os::{NameBytes, names};
 
 pub(crate) use self::system::{
-    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, enter, exit_of_mount,
-    has_terminal, identity, is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access, may_write, point,
-    pointed, roots, runs_with, shell, shows_colour, try_lock_readable, unbuffered, user_id,
+    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, enter, has_terminal, identity,
+    is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access, may_write, point, pointed, roots,
+    runs_with, shell, shows_colour, try_lock_readable, unbuffered, user_id,
 };
 #[cfg(unix)]
 use self::unix as system;

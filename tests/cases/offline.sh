@@ -230,14 +230,94 @@ case_programs_that_wait_can_be_killed_and_hold_up_no_cached_read() {
     for program in "${waiting[@]}"; do ends 137 wait "$program"; done
 }
 
-case_an_erasure_empties_the_cache() {
+# is_in_cache COUNT: about so many mebibytes of the cache are not zeros.
+is_in_cache() { same $((($(tr -d '\0' <keys/default/cache/data | wc -c) + (1 << 19)) >> 20)) "$1"; }
+
+case_erasing_evicts_only_what_was_erased_and_a_mount_still_starts_offline() {
     vault
     noise 1M >f/secret
     potluck backup -q f
     mounted m
     cmp f/secret "m/.snapshots/latest$here/f/secret"
+    # An earlier version is cached too.
+    for _ in 1 2; do
+        noise 1M >m/secret
+        potluck mount --flush m
+    done
+    noise 1M | tee kept >m/kept
     unmounted m
-    [ -s keys/default/cache/data ]
+    is_in_cache 4
     potluck forget --erase f/secret
-    [ ! -s keys/default/cache/data ]
+    potluck forget --erase /secret --now
+    is_in_cache 1
+    line_goes
+    mounted m
+    same "$(ls m)" kept
+    cmp kept m/kept
+}
+
+# leaves_no_trace TEXT: no file of a staging has it.
+leaves_no_trace() { ends 1 grep -rla --devices=skip "$1" keys/default/staging; }
+
+case_erasing_covers_the_changes_that_a_mount_has_left() {
+    local before
+    vault
+    noise 600k | potluck put - secret
+    mounted m --limit-upload 50kB
+    { echo password && noise 2M; } >>m/secret
+    echo kept >m/other
+    killed m
+    before=$(du -sk node1 | cut -f 1)
+    # Only the staging has this one.
+    ends 0 potluck forget --erase /other --dry-run
+    says 'wait in a mount'
+    potluck forget --erase /secret --now
+    leaves_no_trace password
+    potluck mount --flush
+    same "$(potluck ls)" other
+    (($(du -sk node1 | cut -f 1) < before + 1500))
+}
+
+case_erasing_covers_a_running_mount_and_its_open_files() {
+    vault
+    mounted m
+    mkdir m/d
+    echo stored | tee m/d/open >m/d/changed
+    potluck mount --flush m
+    exec 3>>m/d/open
+    busy m 3>&-
+    echo password | tee -a m/d/changed m/d/new >'m/d (conflict desk 2027-01-05)'
+    echo kept >m/other
+    potluck forget --erase /d --now 3>&-
+    rested
+    leaves_no_trace password
+    ends 1 sh -c 'echo back >&3'
+    exec 3>&-
+    unmounted m
+    same "$(potluck ls | xargs)" 'busy other'
+}
+
+# The bus is real. logind is the case's own, and says that the computer is about to suspend while `suspending` exists.
+case_a_call_that_waits_fails_before_a_suspend() {
+    local reader
+    needs dbus-daemon
+    /usr/bin/python3 -c 'import jeepney' || skip "needs python3-jeepney"
+    dbus-daemon --session --address "$DBUS_SYSTEM_BUS_ADDRESS" --print-address >address &
+    install -D /dev/stdin bin/systemd-inhibit <<<$'#!/bin/sh\necho "$1 $2 $$" >~/lock; exec cat'
+    vault
+    noise 300k | potluck put - a
+    eventually test -s address
+    /usr/bin/python3 "$cases/desktop.py" org.freedesktop.login1 >heard &
+    eventually grep ready heard
+    PATH=$here/bin:$PATH mounted m
+    ls -l m
+    line_goes
+    cat m/a 2>said &
+    reader=$!
+    eventually grep -- '--what=sleep --mode=delay' lock
+    kill -0 $reader
+    touch suspending
+    eventually grep 'Input/output error' said
+    eventually test ! -e "/proc/$(cut -d ' ' -f 3 lock)"
+    grep 'about to suspend' m.log
 }

@@ -91,6 +91,23 @@ case_sync_cluster_makes_fsync_wait_for_the_cluster() {
     ends 3 potluck stat local
 }
 
+case_a_synchronous_write_is_as_safe_as_an_fsync() {
+    vault
+    for way in O_SYNC O_DSYNC RWF_SYNC RWF_DSYNC; do
+        mounted m --sync cluster
+        # The file stays open, so that only the write can have stored it.
+        calls <<PYTHON
+flags = [os.$way, 0] if "$way".startswith("O_") else [0, os.$way]
+file = os.open("m/$way", os.O_WRONLY | os.O_CREAT | flags[0])
+os.pwritev(file, [b"$way"], 0, flags[1])
+os.kill($(<m.pid), 9)
+PYTHON
+        wait "$(<m.pid)" || true
+        umount --lazy m
+        stored $way $way
+    done
+}
+
 case_more_than_the_cache_size_goes_through() {
     vault
     noise 150M >f/a
@@ -122,6 +139,51 @@ case_a_removed_open_file_must_fit_on_the_local_disk() {
     says 'No space left'
     exec 3>&-
     eventually dd if=/dev/urandom of=m/b bs=1M count=10
+}
+
+case_a_read_never_returns_refused_bytes() {
+    small_disk 100M
+    noise 100000 >f/a
+    potluck put f/a a
+    mounted m
+    ends 1 cp /dev/zero keys/filler
+    calls <<'PYTHON'
+import time
+old = open("f/a", "rb").read()
+file = os.open("m/a", os.O_RDWR)
+# Whole pages, parts of pages, and the end of the file, each with and without those pages in the kernel's cache.
+for offset, size in [(0, 8192), (0, 10000), (5000, 10), (5000, 20000), (99000, 5000)]:
+    for is_cached in [True, False] * 10:
+        if not is_cached:
+            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+        fails("ENOSPC", os.pwrite, file, b"x" * size, offset)
+        assert os.pread(file, 200000, 0) == old, (offset, size, is_cached)
+pages = mmap.mmap(file, 0)
+pages[:5] = b"wrong"
+fails("ENOSPC", pages.flush)
+deadline = time.monotonic() + 60
+while os.pread(file, 200000, 0) != old:
+    assert time.monotonic() < deadline, "a refused mapped page stays"
+PYTHON
+}
+
+case_the_space_of_deleted_files_is_named_with_the_command_that_frees_it() {
+    vault
+    quota 20MiB
+    potluck vault lock --words sheet.txt
+    mounted m
+    noise 14M >m/film
+    potluck mount --flush m
+    rm m/film
+    potluck mount --flush m
+    ends 1 dd if=/dev/urandom of=m/next bs=1M count=10
+    eventually grep -E "deleted data holds about 1[45].* MB until its grace period ends: 'potluck prune --now'" m.log
+    rm m/next
+    unmounted m
+    potluck status >status || true
+    grep -E "deleted data holds about .* MB .*'potluck prune --now'" status
+    potluck prune --now --words sheet.txt
+    eventually eval '[[ $(potluck status --json) == *\"reclaimable\":null* ]]'
 }
 
 # mebibytes size|avail: what `df` tells of the mount.

@@ -61,6 +61,10 @@ impl Failure {
 
 /// The exit code that one cause stands for, if it decides that.
 fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
+    #[cfg(unix)]
+    if let Some(error) = cause.downcast_ref::<crate::mount::MountError>() {
+        return Some(error.exit());
+    }
     // An invalid vault path is a usage error, wherever it was noticed.
     if matches!(cause.downcast_ref(), Some(SessionError::Vault(VaultError::Path(_))))
         || cause.is::<Usage>()
@@ -88,7 +92,6 @@ fn code_of(cause: &(dyn std::error::Error + 'static)) -> Option<ExitCode> {
         .or_else(|| cause.downcast_ref().map(CopyError::exit))
         .or_else(|| cause.downcast_ref().map(GiftError::exit))
         .or_else(|| cause.downcast_ref().and_then(MachineError::exit))
-        .or_else(|| crate::os::exit_of_mount(cause))
 }
 
 /// Formats an error with its causes. Skips a cause that the message already includes.

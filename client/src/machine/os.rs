@@ -14,8 +14,6 @@ mod launchd;
 pub(crate) mod launchd_node;
 #[cfg_attr(windows, path = "os/windows_power.rs")]
 pub(crate) mod power;
-#[cfg(unix)]
-mod session_bus;
 #[cfg(all(unix, not(target_os = "macos"), feature = "embedded"))]
 pub(crate) mod systemd;
 #[cfg(all(windows, feature = "embedded"))]

@@ -22,6 +22,8 @@ use rustix::fs::OFlags;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::page_cache::PageCache;
+use super::suspend::SuspendWatch;
 use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
@@ -44,6 +46,9 @@ const BLOCK: u32 = 4096;
 /// The kernel keeps a file's pages, because other content always has another inode.
 const OPENED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 
+/// This bit of a handle says that its reads and writes bypass the page cache.
+const DIRECT_HANDLE: u64 = 1 << 63;
+
 /// From this version on, Linux drops the pages that a reader has cached during a write past the cache.
 const COHERENT_LINUX: [u32; 2] = [6, 19];
 
@@ -53,6 +58,8 @@ pub(super) struct Mounted {
     runtime: Handle,
     permits: Arc<Semaphore>,
     handles: AtomicU64,
+    page_cache: PageCache,
+    suspend: SuspendWatch,
     /// The flags of a stream. It goes past the kernel's cache, if the kernel can still map such a file.
     streamed: FopenFlags,
     /// Whether a writer may be a stream.
@@ -65,8 +72,9 @@ pub(super) struct Mounted {
 macro_rules! answer {
     ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
         let ($volume, waiter) = ($mounted.volume.clone(), Waiter::from($waiter));
+        let suspend = $mounted.suspend.clone();
         $mounted.begin(async move {
-            let done = waiter.unless_stopped($work).await;
+            let done = waiter.unless_stopped(&suspend, $work).await;
             match done {
                 Ok($value) => $send,
                 Err(errno) => $reply.error(errno),
@@ -89,6 +97,11 @@ fn caller(request: &Request) -> Caller {
 fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) -> New {
     let caller = Caller { uid: owner.uid, gid: owner.gid };
     New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode: mode.bits().into(), ..entry }, caller }
+}
+
+/// Marks the handle of a file that is opened with these flags.
+fn marked(handle: FileHandle, flags: FopenFlags) -> FileHandle {
+    FileHandle(if flags.contains(FopenFlags::FOPEN_DIRECT_IO) { handle.0 | DIRECT_HANDLE } else { handle.0 })
 }
 
 fn owned(name: &OsStr) -> Bytes {
@@ -132,7 +145,21 @@ impl Mounted {
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
         let (permits, ended) = (Arc::new(Semaphore::new(AT_ONCE)), Mutex::new(Some(ended)));
         let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
-        Self { volume, runtime, permits, handles: 1.into(), streamed: OPENED, streams_writes, ended }
+        Self {
+            suspend: SuspendWatch::new(&volume),
+            volume,
+            runtime,
+            permits,
+            handles: 1.into(),
+            page_cache: PageCache::default(),
+            streamed: OPENED,
+            streams_writes,
+            ended,
+        }
+    }
+
+    pub(super) fn page_cache(&self) -> PageCache {
+        self.page_cache.clone()
     }
 
     /// Runs a request until it must wait, and the rest in a task. Blocks while too many requests wait.
@@ -301,7 +328,7 @@ impl Filesystem for Mounted {
         let create = move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino, access)?)));
         answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { streamed } else { OPENED };
-            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), handle, flags)
+            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), marked(handle, flags), flags)
         });
     }
 
@@ -348,7 +375,8 @@ impl Filesystem for Mounted {
         let access = if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes };
         let (handle, streamed) = (self.handle(), self.streamed);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
-            reply.opened(handle, if is_stream { streamed } else { OPENED })
+            let flags = if is_stream { streamed } else { OPENED };
+            reply.opened(marked(handle, flags), flags)
         });
     }
 
@@ -373,11 +401,11 @@ impl Filesystem for Mounted {
         &self,
         request: &Request,
         ino: INodeNo,
-        _: FileHandle,
+        handle: FileHandle,
         offset: u64,
         bytes: &[u8],
         how: WriteFlags,
-        _: OpenFlags,
+        flags: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
@@ -388,13 +416,34 @@ impl Filesystem for Mounted {
             view.write(ino.0, offset, bytes)
         };
         let (volume, len) = (&self.volume, bytes.len());
+        // The kernel writes mapped pages back through any handle.
+        let is_direct = handle.0 & DIRECT_HANDLE != 0 && !how.contains(WriteFlags::FUSE_WRITE_CACHE);
+        // The kernel sends an fsync only after a synchronous write through its cache. `O_SYNC` includes `O_DSYNC`, and
+        // `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.
+        let must_sync = is_direct && OFlags::from_bits_retain(flags.0 as _).intersects(OFlags::SYNC);
         // Only a write that must wait needs a copy of its bytes.
-        if volume.has_room(len as u64) && volume.attempt(&mut Nodes::default(), |view| write(view, bytes)).is_ok() {
+        if !must_sync
+            && volume.has_room(len as u64)
+            && volume.attempt(&mut Nodes::default(), |view| write(view, bytes)).is_ok()
+        {
             return reply.written(len as u32);
         }
         let bytes = bytes.to_vec();
-        answer!(self, request, reply, |volume| growing(&volume, len, |view| write(view, &bytes)), |()| reply
-            .written(len as u32));
+        let volume = volume.clone();
+        let work = async move {
+            growing(&volume, len, |view| write(view, &bytes)).await?;
+            if must_sync { volume.fsync(ino.0).await } else { Ok(()) }
+        };
+        let waiter = Waiter::from(request);
+        let suspend = self.suspend.clone();
+        let page_cache = self.page_cache();
+        self.begin(async move {
+            match waiter.unless_stopped(&suspend, work).await {
+                Ok(()) => reply.written(len as u32),
+                Err(errno) if is_direct => reply.error(errno),
+                Err(errno) => page_cache.discard(ino, offset..offset + len as u64, move || reply.error(errno)).await,
+            }
+        });
     }
 
     #[cfg(target_os = "linux")]

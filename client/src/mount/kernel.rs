@@ -9,12 +9,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fs, io};
 
-use fuser::{Config, Filesystem, MountOption, SessionACL};
+use fuser::{Config, MountOption, SessionACL};
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::error::{MountError, own_thread};
+use super::filesystem::Mounted;
 use super::news::News;
 use crate::session::VaultFolder;
 use crate::session::home::OF_MOUNTS;
@@ -203,10 +204,12 @@ pub(super) struct Attachment {
 }
 
 impl Attachment {
-    pub(super) async fn new(files: impl Filesystem, at: &Mountpoint, flags: Flags) -> Result<Self, MountError> {
+    pub(super) async fn new(files: Mounted, at: &Mountpoint, flags: Flags) -> Result<Self, MountError> {
         let path = at.path.clone();
         let mount = move || {
+            let page_cache = files.page_cache();
             let session = fuser::Session::new(files, &path, &flags.config())?;
+            page_cache.connect(session.notifier());
             let mount = mount_table::at(&path).ok_or_else(|| io::Error::other("/proc does not list the mount"))?;
             let (ended, end) = watch::channel(None);
             let background = session.spawn()?;

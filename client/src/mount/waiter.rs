@@ -1,13 +1,14 @@
-//! Ends a request once the program that waits for it is to end.
+//! Ends a request once the program that waits for it is to end, or the computer is to suspend.
 //!
 //! The kernel holds even a killed program until its request is answered. It offers to say when a signal comes, but
 //! not which. So a request that must wait looks at the signals that are pending for its thread.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuser::{Errno, Request};
 use rustix::process::Signal;
 
+use super::suspend::SuspendWatch;
 use super::translate::errno;
 use potluck_engine::volume::VolumeError;
 
@@ -35,17 +36,23 @@ impl Waiter {
         Self { heeds_handled: false, ..request.into() }
     }
 
-    /// The result of the work, or `EINTR`. Work that is ready at once costs no look.
+    /// The result of the work, or `EINTR`, or `EIO` before a suspend. Work that is ready at once costs no look.
     pub(super) async fn unless_stopped<T>(
         self,
+        suspend: &SuspendWatch,
         work: impl Future<Output = Result<T, VolumeError>>,
     ) -> Result<T, Errno> {
         let stopped = async {
+            let began = Instant::now();
             loop {
                 tokio::time::sleep(LOOK).await;
                 let status = std::fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
                 if self.is_stopped(&String::from_utf8_lossy(&status)) {
                     return Err(Errno::EINTR);
+                }
+                // Many programs would repeat the call after `EINTR`.
+                if suspend.must_end(began.elapsed()) {
+                    return Err(Errno::EIO);
                 }
             }
         };

@@ -215,8 +215,3 @@ pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
 pub(crate) fn roots() -> Vec<String> {
     Vec::new()
 }
-
-/// How a command ends, if this is the error of a mount.
-pub(crate) fn exit_of_mount(error: &(dyn std::error::Error + 'static)) -> Option<crate::ExitCode> {
-    error.downcast_ref().map(crate::mount::MountError::exit)
-}

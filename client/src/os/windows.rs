@@ -169,7 +169,3 @@ pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
 pub(crate) fn roots() -> Vec<String> {
     ('A'..='Z').filter(|letter| Path::new(&format!(r"{letter}:\")).is_dir()).map(String::from).collect()
 }
-
-pub(crate) fn exit_of_mount(_: &(dyn std::error::Error + 'static)) -> Option<crate::ExitCode> {
-    None
-}

@@ -34,6 +34,23 @@ sleeps_in_a_backup() {
     is_well
 }
 
+# The kernel cannot freeze a program that waits for a FUSE request, so the mount must end that wait first.
+sleeps_while_a_program_waits_in_a_mount() {
+    local before
+    before=$(root 'cat /sys/power/suspend_stats/success')
+    ann 'head -c 300k /dev/urandom | potluck put - unread; mkdir vault; potluck mount --daemon vault; ls -l vault'
+    # UDP reaches no friend, and not the guest's own node, which may have a copy.
+    root 'ip route add blackhole 192.0.2.1 table 1; ip rule add ipproto 17 table 1; ip link set lo down'
+    ann 'cat vault/unread >/dev/null 2>/var/tmp/read.log </dev/null &'
+    patiently root 'systemd-inhibit --list | grep Potluck.*delay'
+    root 'pgrep --full "^cat vault"; rtcwake --mode no --seconds 45; systemctl suspend'
+    patiently root "awk '{ sum += \$1 } END { exit sum <= $before }' /sys/power/suspend_stats/{success,fail}"
+    root 'grep -x 0 /sys/power/suspend_stats/fail; grep "Input/output error" /var/tmp/read.log'
+    root 'ip rule delete ipproto 17 table 1; ip link set lo up'
+    patiently ann 'cat vault/unread | wc -c | grep -x 307200'
+    ann 'potluck umount vault; rmdir vault'
+}
+
 loses_power_in_a_backup() {
     amid_a_backup cut
     cut_power
@@ -125,6 +142,7 @@ case_a_laptop_lives_and_is_replaced() {
     is_well
     reboots
     sleeps_in_a_backup
+    sleeps_while_a_program_waits_in_a_mount
     loses_power_in_a_backup
     loses_a_usb_disk
     is_replaced_and_loses_power_in_the_recovery

@@ -2,15 +2,15 @@
 //!
 //! No request may keep the screen from locking, or stand in the way of a suspend that the user wants. So on Linux only
 //! GNOME and KDE are asked, and logind if there is no desktop at all. Xfce, sway and their like honour only requests
-//! that also stop the screen lock. logind's lock `sleep` is never taken.
+//! that also stop the screen lock. No job takes logind's lock `sleep`.
 
 use std::io;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::session_bus::Argument::{self, Number, Text};
-use super::session_bus::{BusObject, SessionBus, runtime_folder};
+use crate::os::dbus::Argument::{self, Number, Text};
+use crate::os::dbus::{BusConnection, BusObject, runtime_folder};
 
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
@@ -104,7 +104,7 @@ fn has_display() -> bool {
 
 /// A desktop keeps the request for as long as the connection is open.
 pub(in crate::machine) struct DesktopRequest {
-    bus: SessionBus,
+    bus: BusConnection,
     service: &'static str,
     /// The process that has taken the request, as the bus names it.
     owner: Vec<u8>,
@@ -115,7 +115,8 @@ impl DesktopRequest {
         if IS_MACOS {
             return None;
         }
-        let mut bus = SessionBus::connect().inspect_err(|error| tracing::trace!(%error, "no session bus")).ok()?;
+        let mut bus =
+            BusConnection::to_session().inspect_err(|error| tracing::trace!(%error, "no session bus")).ok()?;
         if bus.owner_of(XFCE).is_ok() {
             return None;
         }

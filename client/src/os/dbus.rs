@@ -1,4 +1,4 @@
-//! Calls methods on the user's D-Bus, over a connection that stays open. All calls block.
+//! Calls methods on the user's or the system's D-Bus, over a connection that stays open. All calls block.
 //!
 //! A program such as `busctl` would close its connection, and a desktop forgets an inhibitor then. This sends only
 //! texts and numbers, and decodes no result. The format is that of the D-Bus Specification, "Message Protocol".
@@ -8,10 +8,12 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::os::user_id;
+use super::user_id;
+
+const SYSTEM_SOCKET: &str = "/var/run/dbus/system_bus_socket";
 
 /// How long an answer may take.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -42,26 +44,33 @@ const BUS: BusObject =
     BusObject { service: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 
 /// Where a call goes.
-pub(super) struct BusObject {
-    pub(super) service: &'static str,
-    pub(super) path: &'static str,
-    pub(super) interface: &'static str,
+pub(crate) struct BusObject {
+    pub(crate) service: &'static str,
+    pub(crate) path: &'static str,
+    pub(crate) interface: &'static str,
 }
 
-pub(super) enum Argument {
+pub(crate) enum Argument {
     Text(&'static str),
     Number(u32),
 }
 
-pub(super) struct SessionBus {
+pub(crate) struct BusConnection {
     socket: UnixStream,
     /// The number of the last call.
     serial: u32,
 }
 
-impl SessionBus {
-    pub(super) fn connect() -> io::Result<Self> {
-        let mut socket = open_socket()?;
+impl BusConnection {
+    pub(crate) fn to_session() -> io::Result<Self> {
+        Self::log_in(open_socket("DBUS_SESSION_BUS_ADDRESS", &runtime_folder().join("bus"))?)
+    }
+
+    pub(crate) fn to_system() -> io::Result<Self> {
+        Self::log_in(open_socket("DBUS_SYSTEM_BUS_ADDRESS", Path::new(SYSTEM_SOCKET))?)
+    }
+
+    fn log_in(mut socket: UnixStream) -> io::Result<Self> {
         socket.set_read_timeout(Some(DEADLINE))?;
         socket.set_write_timeout(Some(DEADLINE))?;
         let user = String::from_iter(user_id().to_string().bytes().map(|digit| format!("{digit:02x}")));
@@ -77,12 +86,12 @@ impl SessionBus {
     }
 
     /// Names the connection that offers a service. It fails if none does.
-    pub(super) fn owner_of(&mut self, service: &'static str) -> io::Result<Vec<u8>> {
+    pub(crate) fn owner_of(&mut self, service: &'static str) -> io::Result<Vec<u8>> {
         self.call(&BUS, "GetNameOwner", &[Argument::Text(service)])
     }
 
     /// Returns the result, still encoded.
-    pub(super) fn call(
+    pub(crate) fn call(
         &mut self,
         object: &BusObject,
         method: &'static str,
@@ -119,14 +128,13 @@ impl SessionBus {
 }
 
 /// Where the sockets of this user's sessions lie. cron does not set the variable.
-pub(super) fn runtime_folder() -> PathBuf {
+pub(crate) fn runtime_folder() -> PathBuf {
     std::env::var_os("XDG_RUNTIME_DIR").map_or_else(|| format!("/run/user/{}", user_id()).into(), PathBuf::from)
 }
 
-fn open_socket() -> io::Result<UnixStream> {
-    let Ok(addresses) = std::env::var("DBUS_SESSION_BUS_ADDRESS") else {
-        return UnixStream::connect(runtime_folder().join("bus"));
-    };
+/// Connects to the address in this environment `variable`, or else to the `default` socket.
+fn open_socket(variable: &str, default: &Path) -> io::Result<UnixStream> {
+    let Ok(addresses) = std::env::var(variable) else { return UnixStream::connect(default) };
     let mut keys = addresses.split(';').filter_map(|it| it.strip_prefix("unix:")).flat_map(|keys| keys.split(','));
     let socket = keys.find_map(|key| match key.split_once('=')? {
         ("path", path) => UnixStream::connect(OsStr::from_bytes(&unescaped(path)?)).ok(),
