@@ -108,6 +108,9 @@ pub async fn run(
     tasks.spawn(leftovers::upload_all(session.clone(), sender));
     let mut life = Life { tell, signals, events, others, haste: Haste::None };
     let served = life.serve(&attachment, end, keeper.as_ref()).await;
+    if !attachment.may_have_open_files() {
+        volume.close_all();
+    }
     let uploaded = match &keeper {
         Some(keeper) => life.upload_rest(keeper).await,
         None => Ok(()),

@@ -47,6 +47,7 @@ pub(crate) use self::clock::OwnClock;
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
+pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
 #[doc(hidden)]
 pub use self::local::catalog::fault::CatalogFault;
@@ -97,6 +98,7 @@ pub use self::write::quota::{Quota, room_on_nodes};
 pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
 pub(crate) use self::write::unfinished::Taken;
+pub(crate) use self::write::unpublished::UnpublishedUpload;
 pub(crate) use self::write::weighing::Weight;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 

@@ -3,6 +3,7 @@
 //!
 //! The `view` lays the changes over the vault's tree, and the `staging` keeps them until the cluster has them.
 
+mod closing;
 mod commit;
 pub mod conflicts;
 mod erasing;
@@ -12,6 +13,7 @@ mod offline;
 mod paths;
 mod reading;
 mod rebase;
+mod redirects;
 mod room;
 mod search;
 pub mod settings;
@@ -149,6 +151,8 @@ impl Volume {
         });
         volume.pin_base(state);
         Box::pin(volume.resume_staging()).await;
+        // If that fails, the files stay staged and unpublished, and the end of this mount tries again.
+        let _ = Box::pin(volume.end_unfinished()).await;
         volume
     }
 
@@ -272,7 +276,6 @@ impl Volume {
             Stop::Disk(error) => return Err(self.disk_failed(&error)),
             Stop::Lost(_) => return Err(VolumeError::Failed),
             Stop::Needs(node) => base.load(nodes, *node).await,
-            Stop::NeedsMany { from, entries } => base.load_many(nodes, from, entries).await,
             Stop::NeedsVersions => return Box::pin(self.load_versions(base, nodes)).await,
         };
         let Err(error) = loaded else { return Ok(()) };

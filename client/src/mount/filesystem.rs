@@ -104,6 +104,10 @@ fn marked(handle: FileHandle, flags: FopenFlags) -> FileHandle {
     FileHandle(if flags.contains(FopenFlags::FOPEN_DIRECT_IO) { handle.0 | DIRECT_HANDLE } else { handle.0 })
 }
 
+fn access_of(flags: OpenFlags) -> Access {
+    if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes }
+}
+
 fn owned(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
@@ -120,7 +124,7 @@ async fn growing<T>(
 
 /// Runs an operation that stages no data.
 async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, VolumeError> {
-    volume.make_memory().await?;
+    volume.make_memory().await;
     volume.with(operation).await
 }
 
@@ -324,8 +328,9 @@ impl Filesystem for Mounted {
         // A log has readers while it grows.
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
-        let (access, streamed) = (if fills { Access::Fills } else { Access::Writes }, self.streamed);
-        let create = move |view: &mut View| view.create(&new).and_then(|stat| Ok((stat, view.open(stat.ino, access)?)));
+        let access = if fills { Access::Fills } else { access_of(how) };
+        let streamed = self.streamed;
+        let create = move |view: &mut View| view.create_open(&new, access);
         answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { streamed } else { OPENED };
             reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), marked(handle, flags), flags)
@@ -334,12 +339,7 @@ impl Filesystem for Mounted {
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = owned(name);
-        // Removing a file may be the only way to make room, so it waits for memory but never fails for it.
-        let remove = move |volume: Arc<Volume>| async move {
-            let _ = volume.make_memory().await;
-            volume.with(|view| view.remove(parent.0, &name, false)).await
-        };
-        answer!(self, request, reply, |volume| remove(volume), |()| reply.ok());
+        self.change(request, reply, move |view| view.remove(parent.0, &name, false));
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -372,7 +372,7 @@ impl Filesystem for Mounted {
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let access = if flags.acc_mode() == OpenAccMode::O_RDONLY { Access::Reads } else { Access::Writes };
+        let access = access_of(flags);
         let (handle, streamed) = (self.handle(), self.streamed);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
             let flags = if is_stream { streamed } else { OPENED };
@@ -480,12 +480,12 @@ impl Filesystem for Mounted {
         _: &Request,
         ino: INodeNo,
         handle: FileHandle,
-        _: OpenFlags,
+        flags: OpenFlags,
         _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.volume.close(ino.0, handle.0);
+        self.volume.close(ino.0, handle.0, access_of(flags));
         reply.ok();
     }
 

@@ -1,5 +1,6 @@
 //! Holds a staging folder with its volume, and answers other processes at the folder's socket.
 
+use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,7 +107,9 @@ impl Keeper {
             // The machine may be shutting down. `finish` syncs again and reports a failure.
             let _ = volume.sync().await;
             // Programs can still write to the open files of a detached mount.
+            volume.await_closes().await;
             while volume.waiting().changes > 0 {
+                volume.end_unfinished().await.map_err(|error| MountError::System(io::Error::other(error)))?;
                 volume.flush_as(scope).await?;
             }
             Ok(())
@@ -221,6 +224,7 @@ impl Shared {
     }
 
     async fn flush(&self, scope: Scope) -> Answer {
+        self.volume.await_closes().await;
         tokio::select! {
             done = self.volume.flush_as(scope) => answer(&done.map_err(|why| self.left(why.into()))),
             answer = self.over() => answer,

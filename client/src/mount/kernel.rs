@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -201,6 +203,8 @@ pub(super) struct Attachment {
     identity: Vec<u8>,
     /// How the loop that serves the kernel has ended.
     end: watch::Receiver<Option<Result<(), String>>>,
+    /// This process has unmounted it without waiting for its users.
+    is_detached: Arc<AtomicBool>,
 }
 
 impl Attachment {
@@ -215,7 +219,7 @@ impl Attachment {
             let background = session.spawn()?;
             std::thread::Builder::new()
                 .spawn(move || ended.send_replace(Some(background.join().map_err(|error| error.to_string()))))?;
-            Ok(Self { identity: mount.identity, end })
+            Ok(Self { identity: mount.identity, end, is_detached: Arc::default() })
         };
         own_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
     }
@@ -227,12 +231,19 @@ impl Attachment {
         (*self.end.borrow() != Some(Ok(()))).then_some(mount.path)
     }
 
+    /// Whether programs may still have files open in a mount that has ended. A forced unmount that fails because of
+    /// them cuts the connection, and leaves the mount listed.
+    pub(super) fn may_have_open_files(&self) -> bool {
+        self.is_detached.load(Ordering::Relaxed) || mount_table::all().iter().any(|it| it.identity == self.identity)
+    }
+
     /// As [`Mountpoint::unmount`], but it never hits another mount.
     pub(super) async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
         let Some(path) = self.path() else { return Ok(()) };
         if mount_table::at(&path).is_some_and(|top| top.identity != self.identity) {
             return Err(MountError::Stays(path, "another mount covers it".into()));
         }
+        self.is_detached.fetch_or(at_once, Ordering::Relaxed);
         let done = Mountpoint { named: path.clone(), path }.unmount(at_once).await;
         // Somebody else may have been faster.
         done.or_else(|error| self.path().map_or(Ok(()), |_| Err(error)))

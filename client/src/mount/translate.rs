@@ -24,7 +24,6 @@ pub(super) fn errno(error: VolumeError) -> Errno {
         VolumeError::NameTooLong => Errno::ENAMETOOLONG,
         VolumeError::TooLarge => Errno::EFBIG,
         VolumeError::Invalid => Errno::EINVAL,
-        VolumeError::NeedsCopy => Errno::EXDEV,
         VolumeError::ReadOnly => Errno::EROFS,
         VolumeError::NoSpace => Errno::ENOSPC,
         VolumeError::NoXattr => Errno::NO_XATTR,

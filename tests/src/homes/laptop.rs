@@ -81,7 +81,7 @@ impl LaptopMount {
                 Err(why) => break Err(why),
             }
         };
-        self.volume.close(ino, ino);
+        self.volume.close(ino, ino, Access::Reads);
         read
     }
 

@@ -19,6 +19,7 @@ mod sealers;
 pub(super) mod snapshots;
 pub(super) mod splice;
 pub(super) mod unfinished;
+pub(super) mod unpublished;
 pub(super) mod upload;
 pub(super) mod weighing;
 pub mod writer;

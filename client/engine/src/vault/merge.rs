@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use self::groups::GroupMerger;
-pub(crate) use self::history::History;
+pub(crate) use self::history::{History, UNKNOWN_WRITER};
 use self::renames::OrphanedEdit;
 pub(crate) use self::renames::RenameSearch;
 use super::entry::Entry;

@@ -4,6 +4,8 @@
 //! and prefix listings are in S3 order. The tree accepts any key. Paths from users and file systems go through
 //! [`file()`] and [`dir()`], which reject anything that could escape a restore's target folder.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 /// Longest path, in bytes.
@@ -86,6 +88,11 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let mut bytes = prefix[..=end].to_vec();
     bytes[end] += 1;
     Some(bytes.into())
+}
+
+/// The range of a directory's key and of all keys below it. The directory is not the root.
+pub(crate) fn range_of(dir: &Bytes) -> Range<Bytes> {
+    dir.clone()..after_prefix(dir).unwrap_or_else(|| dir.clone())
 }
 
 #[cfg(test)]

@@ -7,11 +7,15 @@
 //!
 //! A change that cannot be stored is *held*: it stays staged, and the others go without it. So does the change at the
 //! name from which its file was renamed, or the vault would have neither, and any put that needs such a name, and
-//! the other members of its file group.
+//! the other members of its file group. A group with an unfinished member is held in the same way.
+//!
+//! Folder moves are never held. All keys here are those after the moves.
 
 mod error;
 mod groups;
+mod moves;
 mod renames;
+mod unpublished;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,6 +24,9 @@ use bytes::Bytes;
 
 pub use self::error::UploadError;
 use self::groups::GroupOutcome;
+use self::moves::storable;
+use self::unpublished::UploadedDraft;
+use super::redirects::MovedTree;
 use super::search::Search;
 use super::staging::{Change, Draft, Frozen, Landed, Origin, Scope, Version};
 use super::view::Base;
@@ -27,7 +34,7 @@ use crate::cluster::ReadError;
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::{Found, Salvage};
-use crate::session::{Former, Progress, Reader, Session, SessionError, Writer, is_loss};
+use crate::session::{Former, Progress, Session, SessionError, UnpublishedUpload, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 
@@ -37,12 +44,18 @@ const PRIVATE: u32 = 0o700;
 /// What a writer is about to commit.
 #[derive(Default)]
 pub(super) struct Commit {
-    versions: HashMap<Bytes, Option<Version>>,
+    versions: BTreeMap<Bytes, Option<Version>>,
     /// The versions that the vault does not have at their keys yet.
     pub(super) news: Vec<(Bytes, Version)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held: BTreeSet<Bytes>,
+    /// Those of them that have failed or are out of the scope, and unfinished files whose data was not uploaded.
+    pub(super) stuck: BTreeSet<Bytes>,
+    /// The drafts that are uploaded but not published.
+    uploaded: Vec<UploadedDraft>,
+    /// The keys of all unpublished uploads that the staging has after the commit.
+    unpublished: BTreeSet<Bytes>,
     /// The file groups that stay as another writer has left them.
     yielded: BTreeSet<FileGroup>,
     /// Why the first held change is, unless the scope is the reason.
@@ -71,8 +84,8 @@ struct Preparing<'a> {
     commit: Commit,
     session: &'a Session,
     writer: &'a mut Writer,
-    /// The writer's base, without its changes.
-    before: Reader,
+    /// The writer's base with the frozen moves, and without its changes.
+    before: MovedTree,
     frozen: &'a Frozen,
     scope: Scope,
     /// Where the origins are that a prune may have moved.
@@ -89,32 +102,49 @@ impl Commit {
         (frozen, scope): (&Frozen, Scope),
         progress: &Progress,
     ) -> Result<Self, UploadError> {
-        let (commit, before, found) = (Self::default(), session.reader(writer.base()), Arc::default());
+        let mut before = MovedTree::new(session.reader(writer.base()));
+        before.apply(session, &frozen.moves).await?;
+        let commit = Self::default();
+        let found = Arc::default();
         let mut work =
             Preparing { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
         work.decide_groups().await?;
         work.find_origins(search).await?;
         let mut steps = work.steps().await?;
         work.follow_renames(&mut steps).await?;
+        Box::pin(work.upload_unpublished()).await?;
+        Box::pin(work.move_entries()).await?;
         Box::pin(work.copy_conflicting_groups(&steps)).await?;
         work.apply(steps).await?;
+        Box::pin(work.place_moved_folders()).await?;
         Ok(work.commit)
     }
 
     /// Finds the committed drafts in the new base. A merge with a concurrent commit may have displaced some.
-    pub(super) async fn landed(self, frozen: &Frozen, base: &Base) -> Result<Landed, SessionError> {
+    pub(super) async fn landed(self, session: &Session, frozen: &Frozen, base: &Base) -> Result<Landed, SessionError> {
         let mut drafts = HashMap::new();
         for (key, change) in &frozen.changes {
             if let (Some(draft), Some(Some(version))) = (&change.draft, self.versions.get(key))
-                && let Some(entry) = base.reader.get(key).await?
+                && let Some(entry) = base.reader.get(&storable(key)).await?
                 && Version::of(&entry) == *version
             {
-                let origin = Origin { key: key.clone(), sweep: base.state.sweep, entry };
+                let origin = Origin { key: storable(key), sweep: base.state.sweep, entry };
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
-        Ok(Landed { versions: self.versions, drafts, held: self.held, yielded: self.yielded, ..Landed::default() })
+        for UploadedDraft { id, source, record } in self.uploaded {
+            if let Some(entry) = UnpublishedUpload::get(session, &base.state, &record).await? {
+                drafts.insert(id, Arc::new(Draft::of(Origin { key: source, sweep: base.state.sweep, entry })));
+            }
+        }
+        let Self { versions, held, yielded, unpublished, .. } = self;
+        Ok(Landed { versions, drafts, held, yielded, unpublished, retained: BTreeSet::new() })
     }
+}
+
+/// Whether the other changes can be committed in spite of this error.
+fn concerns_one_file(error: &SessionError) -> bool {
+    is_loss(error) || matches!(error, SessionError::Source(_))
 }
 
 /// The puts that cannot be made while the vault has an entry at this key: a file in the place of a folder above it, and
@@ -138,12 +168,11 @@ impl Preparing<'_> {
     async fn find_origins(&mut self, search: &Search) -> Result<(), SessionError> {
         let mut moved = Vec::new();
         for (key, change) in &self.frozen.changes {
-            // The step meets an error again.
-            if let Some(draft) = &change.draft
-                && let Ok(None) = self.alive(key, &draft.origin).await
-                && draft.needs_origin()
-            {
-                moved.push(&draft.origin.entry);
+            for draft in change.drafts() {
+                // The step meets an error again.
+                if matches!(self.alive(key, &draft.origin).await, Ok(None)) && draft.needs_origin() {
+                    moved.push(&draft.origin.entry);
+                }
             }
         }
         if !moved.is_empty() {
@@ -154,45 +183,69 @@ impl Preparing<'_> {
 
     /// Uploads the data, and returns the steps of the changes that are not held.
     async fn steps(&mut self) -> Result<BTreeMap<Bytes, Step>, UploadError> {
-        let (mut steps, mut held, frozen) = (BTreeMap::new(), Vec::new(), self.frozen);
+        let frozen = self.frozen;
+        let unfinished = self.unfinished_groups();
+        let members = unfinished.iter().flat_map(|group| group.members_in(&frozen.changes));
+        self.hold(members.map(|(key, _)| key).collect());
+        let mut steps = BTreeMap::new();
         for (key, change) in &frozen.changes {
-            match self.step(key, change).await {
-                Ok(Some(step)) => _ = steps.insert(key.clone(), step),
-                Ok(None) => held.push(key),
-                Err(error) if is_loss(&error) || matches!(error, SessionError::Source(_)) => {
-                    if self.commit.why.is_none() {
-                        self.commit.why = Some(self.explain(key, change, error).await);
-                    }
-                    held.push(key);
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let mut held_groups = HashSet::new();
-        while let Some(key) = held.pop() {
-            steps.remove(key);
-            if !self.commit.held.insert(key.clone()) {
+            if self.commit.held.contains(key) {
                 continue;
             }
-            held.extend(clashing(frozen, key));
-            if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
-                && held_groups.insert(group.clone())
-            {
-                held.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
-            }
-            if let Some(Draft { origin, .. }) = frozen.changes[key].draft.as_deref()
-                && let Some((source, change)) = frozen.changes.get_key_value(&origin.key)
-                && change.based == Some(Version::of(&origin.entry))
-            {
-                held.push(source);
+            match self.step(key, change).await {
+                Ok(Some(step)) => _ = steps.insert(key.clone(), step),
+                Ok(None) => _ = self.commit.stuck.insert(key.clone()),
+                Err(error) => self.note_failure(key, change.draft.as_deref(), error).await?,
             }
         }
+        self.hold(frozen.changes.keys().filter(|key| self.commit.stuck.contains(*key)).collect());
+        steps.retain(|key, _| !self.commit.held.contains(key));
         self.commit.zeroed.retain(|(key, _)| steps.contains_key(key));
         Ok(steps)
     }
 
-    async fn explain(&self, key: &Bytes, change: &Change, source: SessionError) -> UploadError {
-        let is_pruned = match &change.draft {
+    /// Leaves out these changes, and all that depend on them.
+    fn hold(&mut self, keys: Vec<&Bytes>) {
+        let frozen = self.frozen;
+        let mut pending = keys;
+        let mut held_groups = HashSet::new();
+        while let Some(key) = pending.pop() {
+            if !self.commit.held.insert(key.clone()) {
+                continue;
+            }
+            pending.extend(clashing(frozen, key));
+            if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
+                && held_groups.insert(group.clone())
+            {
+                pending.extend(group.members_in(&frozen.changes).into_iter().map(|(member, _)| member));
+            }
+            if let Some(draft) = &frozen.changes[key].draft
+                && let Some((source, _)) = frozen.changes.get_key_value(&self.before.shown_key(&draft.origin.key))
+            {
+                pending.push(source);
+            }
+        }
+    }
+
+    /// Notes that a draft cannot be stored. Fails if the error is not only about that file.
+    async fn note_failure(
+        &mut self,
+        key: &Bytes,
+        draft: Option<&Draft>,
+        error: SessionError,
+    ) -> Result<(), UploadError> {
+        if !concerns_one_file(&error) {
+            return Err(error.into());
+        }
+        if self.commit.why.is_none() {
+            self.commit.why = Some(self.explain(key, draft, error).await);
+        }
+        self.commit.stuck.insert(key.clone());
+        Ok(())
+    }
+
+    async fn explain(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
+        let is_pruned = match draft {
             Some(draft) => matches!(self.alive(key, &draft.origin).await, Ok(None)),
             None => false,
         };
@@ -258,7 +311,7 @@ impl Preparing<'_> {
                 continue;
             }
             if matches!(step, Step::Remove) && (!is_folder || self.is_emptied(key, &removed).await?) {
-                self.writer.remove_entry(key.clone()).await?;
+                self.writer.remove_entry(storable(key)).await?;
                 removed.insert(key.clone());
                 if self.outcome_of(key).is_some() {
                     self.commit.news.push((key.clone(), Version::ABSENT));
@@ -283,7 +336,7 @@ impl Preparing<'_> {
                 self.revive_folders(&key, &mut folders).await?;
             }
             if let Some(theirs) = foreign {
-                let writer = self.writer.writer_of(&key, &theirs).await;
+                let writer = self.writer_of(&key, &theirs).await;
                 self.put_aside(&key, *theirs, writer).await?;
             }
             self.put(&key, entry).await?;
@@ -293,10 +346,10 @@ impl Preparing<'_> {
 
     /// Whether nothing stays in a folder. Otherwise it keeps its entry, and with that its mode.
     async fn is_emptied(&self, folder: &Bytes, removed: &HashSet<Bytes>) -> Result<bool, SessionError> {
-        let mut below = self.before.scan(folder.clone());
+        let mut below = self.before.scan(folder);
         loop {
             match below.next().await {
-                Ok(Some((key, _))) if key == folder || removed.contains(&key) => {}
+                Ok(Some(found)) if found.key == folder || removed.contains(&found.key) => {}
                 Err(error) if !is_loss(&error) => return Err(error),
                 next => return Ok(matches!(next, Ok(None))),
             }
@@ -308,7 +361,7 @@ impl Preparing<'_> {
         for folder in (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end)) {
             if !self.frozen.changes.contains_key(&folder)
                 && seen.insert(folder.clone())
-                && matches!(self.before.lookup(&folder).await, Ok(None))
+                && matches!(self.before.has_name(&folder).await, Ok(false))
             {
                 let former = self.writer.former_folder(&folder).await;
                 self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE, ..Entry::dir() })).await?;
@@ -318,19 +371,25 @@ impl Preparing<'_> {
     }
 
     async fn put(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
+        let key = storable(key);
         match self.writer.put_entry(key.clone(), entry.clone()).await {
-            Err(SessionError::WrongKind { .. }) => self.put_colliding(key, entry).await,
+            Err(SessionError::WrongKind { .. }) => self.put_colliding(&key, entry).await,
             put => put,
         }
     }
 
+    /// The name of the device that has stored an entry.
+    async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
+        self.writer.writer_of(&self.before.stored_key(key).unwrap_or_default(), entry).await
+    }
+
     /// An origin's entry with chunks that no prune has condemned; `None` if there is no such entry.
-    async fn alive(&self, key: &[u8], origin: &Origin) -> Result<Option<Entry>, SessionError> {
+    async fn alive(&self, key: &Bytes, origin: &Origin) -> Result<Option<Entry>, SessionError> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
         }
-        for key in [&origin.key, key] {
-            if let Some(entry) = self.before.get(key).await?
+        for key in [Some(origin.key.clone()), self.before.stored_key(key)].into_iter().flatten() {
+            if let Some(entry) = self.before.stored.get(&key).await?
                 && Version::of(&entry) == Version::of(&origin.entry)
             {
                 return Ok(Some(entry));
@@ -342,17 +401,24 @@ impl Preparing<'_> {
 
     /// Puts an entry that has a file above it, or a folder in its place.
     async fn put_colliding(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
-        for end in 0..key.len() {
-            if key[end] == b'/'
-                && let Some(file) = self.writer.get(&key[..end]).await?
-            {
-                self.writer.remove_entry(key.slice(..end)).await?;
-                let writer = self.writer.writer_of(&key[..end], &file).await;
-                self.put_aside(&key.slice(..end), file, writer).await?;
-                return self.writer.put_entry(key.clone(), entry).await;
+        if self.put_aside_file_above(key).await? {
+            self.writer.put_entry(key.clone(), entry).await
+        } else {
+            self.put_aside(key, entry, self.session.host().into()).await
+        }
+    }
+
+    /// Turns a file in the place of a folder above a key into a conflict copy. Returns whether there was one.
+    async fn put_aside_file_above(&mut self, key: &Bytes) -> Result<bool, SessionError> {
+        for above in (0..key.len()).filter(|end| key[*end] == b'/').map(|end| key.slice(..end)) {
+            if let Some(file) = self.writer.get(&above).await? {
+                self.writer.remove_entry(above.clone()).await?;
+                let writer = self.writer_of(&above, &file).await;
+                self.put_aside(&above, file, writer).await?;
+                return Ok(true);
             }
         }
-        self.put_aside(key, entry, self.session.host().into()).await
+        Ok(false)
     }
 
     /// Keeps a device's file as a conflict copy of `path`.
@@ -363,10 +429,10 @@ impl Preparing<'_> {
             let copy = copy_name(path, &entry, &side, number);
             let is_taken = self.frozen.changes.contains_key(&copy)
                 || self.writer.get(&copy).await?.is_some()
-                || self.before.lookup(&copy).await?.is_some();
+                || self.before.has_name(&copy).await?;
             if !is_taken {
                 self.commit.conflicts.push(Conflict { path: path.clone(), copy: copy.clone() });
-                return self.writer.put_entry(copy, entry).await;
+                return self.writer.put_entry(storable(&copy), entry).await;
             }
         }
     }

@@ -28,9 +28,6 @@ pub enum VolumeError {
     /// The request makes no sense, such as moving a folder into itself.
     #[error("that is not possible")]
     Invalid,
-    /// The caller must copy and remove instead.
-    #[error("it cannot be moved there, only copied")]
-    NeedsCopy,
     /// This part of the volume, or all of it, takes no changes.
     #[error("it cannot be changed")]
     ReadOnly,

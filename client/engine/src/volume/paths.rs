@@ -31,7 +31,7 @@ impl Volume {
             };
             self.with(|view| view.open(file.ino, Access::Writes)).await?;
             let written = self.with(|view| view.write(file.ino, file.size, bytes)).await;
-            self.view().close(file.ino);
+            self.view().close(file.ino, Access::Writes);
             written.map(|()| file.size)
         };
         appended.await.map_err(io::Error::other::<VolumeError>)

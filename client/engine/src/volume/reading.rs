@@ -10,6 +10,7 @@ use super::Volume;
 use super::VolumeError;
 use super::line::may_be_absence;
 use super::staging::{Origin, Version};
+use super::view::Access;
 use crate::session::{ReadAhead, SessionError, Span, is_loss};
 use crate::vault::entry::Entry;
 
@@ -101,8 +102,9 @@ impl Volume {
         reader
     }
 
-    pub fn close(&self, ino: u64, handle: u64) {
+    /// Releases a handle that was opened with this `access`.
+    pub fn close(&self, ino: u64, handle: u64, access: Access) {
         self.readings.lock().remove(&handle);
-        self.view().close(ino);
+        self.view().close(ino, access);
     }
 }

@@ -172,12 +172,13 @@ impl Volume {
 
     /// Whether [`Volume::make_room`] would succeed at once.
     pub fn has_room(&self, len: u64) -> bool {
-        self.fit(len) == Ok(Fit::Now)
+        !self.is_crowded() && self.fit(len) == Ok(Fit::Now)
     }
 
     /// Waits until so many bytes can be staged. Gives `ENOSPC` if no upload can help. Each step of an upload has
     /// its own deadline.
     pub async fn make_room(&self, len: u64) -> Result<(), VolumeError> {
+        self.make_memory().await;
         let began = Instant::now();
         let why = loop {
             // Read before the fit, so that an upload which ends in between is not missed.
@@ -216,10 +217,16 @@ impl Volume {
         }
     }
 
-    /// Waits until there is memory for another change. Changes without data go on in a full staging.
-    pub async fn make_memory(&self) -> Result<(), VolumeError> {
-        let is_crowded = self.view().staging.as_ref().is_some_and(Staging::is_crowded);
-        if is_crowded { self.make_room(0).await } else { Ok(()) }
+    /// Waits while an upload is about to free the memory of many changes. Changes without data go on in a full staging.
+    pub async fn make_memory(&self) {
+        while self.is_crowded() && !self.is_stuck() {
+            self.pressed.notify_waiters();
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.view().staging.as_ref().is_some_and(Staging::is_crowded)
     }
 
     /// Whether no upload is about to make room.

@@ -10,27 +10,34 @@ mod draft;
 mod format;
 mod groups;
 mod journal;
+mod moves;
+mod sent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
+use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::changes::Change;
 use self::changes::{Changes, Record};
 use self::disk::{Disk, Locked};
 pub(super) use self::draft::{Draft, Fill, Metadata, Origin, Version};
-use self::format::Sent;
 pub(super) use self::journal::Data;
 use self::journal::{Journal, POSITION_LIMIT};
+pub(super) use self::moves::FolderMove;
+use self::moves::MoveAttempts;
+use self::sent::Sent;
+pub(super) use self::sent::unpublished_key;
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::home::is_full;
+use crate::vault::path;
 
 const STATE: &str = "state";
 const SENT: &str = "sent";
@@ -41,7 +48,7 @@ const DONE: &str = ".done";
 /// Segments in a full staging. Each is an open file, and space is freed a segment at a time.
 const SEGMENTS: u64 = 64;
 
-/// Most memory for the changes, in bytes: about 180,000 files.
+/// Programs wait for a working upload once the changes take so many bytes of memory: about 180,000 files.
 const MEMORY_LIMIT: usize = 128 << 20;
 
 /// Bytes of the disk that writes leave free. An upload needs some room before it frees any.
@@ -92,6 +99,9 @@ pub struct Waiting {
     pub since_ms: Option<u64>,
     /// The first of the paths.
     pub paths: Vec<WaitingPath>,
+    /// The first of the new or truncated files that are still open. Other computers do not see them yet.
+    #[serde(default)]
+    pub open_files: Vec<String>,
     /// An upload is running.
     pub uploading: bool,
     /// About how many of the bytes this upload has sent.
@@ -118,6 +128,8 @@ pub(super) enum Edit<'a> {
     Describe(Metadata),
     Write(Fill, &'a [u8]),
     Zero(Fill),
+    /// A truncation that begins an unfinished file.
+    Replace(Fill),
 }
 
 impl<'a> Edit<'a> {
@@ -125,7 +137,7 @@ impl<'a> Edit<'a> {
         match self {
             Self::Describe(metadata) => (Record::Describe(metadata), &[]),
             Self::Write(fill, bytes) => (Record::Write(fill), bytes),
-            Self::Zero(fill) => (Record::Zero(fill), &[]),
+            Self::Zero(fill) | Self::Replace(fill) => (Record::Zero(fill), &[]),
         }
     }
 }
@@ -137,26 +149,24 @@ pub(super) struct Put {
     /// What the mount showed there until now.
     pub(super) shown: Option<Version>,
     pub(super) draft: Option<Arc<Draft>>,
+    /// See [`Change::unfinished`].
+    pub(super) unfinished: Option<Arc<Draft>>,
+}
+
+impl Put {
+    /// A put without an unfinished file.
+    pub(super) fn of(key: Bytes, shown: Option<Version>, draft: Option<Arc<Draft>>) -> Self {
+        Self { key, shown, draft, unfinished: None }
+    }
 }
 
 /// The changes at one moment, for one commit.
 pub(super) struct Frozen {
     pub(super) changes: BTreeMap<Bytes, Change>,
+    pub(super) moves: Vec<FolderMove>,
     pub(super) position: u64,
     time_ms: u64,
     sent: Sent,
-}
-
-impl Frozen {
-    /// Whether an earlier attempt of this staging put this version there.
-    pub(super) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
-        self.sent.contains_key(&(key.clone(), version))
-    }
-
-    /// Whether that attempt already had all of this change's content.
-    pub(super) fn has_sent_all(&self, key: &Bytes, change: &Change, version: Version) -> bool {
-        self.sent.get(&(key.clone(), version)).is_some_and(|frozen| change.made < *frozen)
-    }
 }
 
 /// Which changes a commit takes.
@@ -174,7 +184,7 @@ pub enum Scope {
 #[derive(Default)]
 pub(super) struct Landed {
     /// The version that the commit gave each key.
-    pub(super) versions: HashMap<Bytes, Option<Version>>,
+    pub(super) versions: BTreeMap<Bytes, Option<Version>>,
     /// The drafts as the vault has them now, by the ids that they had.
     pub(super) drafts: HashMap<u64, Arc<Draft>>,
     /// The keys whose changes the commit has left out.
@@ -183,6 +193,25 @@ pub(super) struct Landed {
     pub(super) yielded: BTreeSet<FileGroup>,
     /// The keys in such groups that the view goes on showing, because their database is open.
     pub(super) retained: BTreeSet<Bytes>,
+    /// The keys of this staging's unpublished uploads that the vault has now.
+    pub(super) unpublished: BTreeSet<Bytes>,
+}
+
+impl Landed {
+    /// Applies a move that was staged during the commit.
+    pub(super) fn follow(&mut self, step: &FolderMove) {
+        step.rekey(&mut self.versions);
+        step.rekey_set(&mut self.held);
+        self.yielded = self.yielded.iter().map(|group| step.follow_group(group)).collect();
+    }
+}
+
+/// What the jobs that write checkpoints share with the staging.
+#[derive(Default)]
+struct Checkpoints {
+    /// The position of the last one that this process has written, or 0.
+    position: AtomicU64,
+    turn: Mutex<()>,
 }
 
 /// The changes at the moment before a new file made them more than a small save.
@@ -199,14 +228,21 @@ pub struct Staging {
     journal: Journal,
     changes: Changes,
     sent: Sent,
+    move_attempts: MoveAttempts,
+    /// Changes were frozen, or found on the disk, and no commit has settled them since.
+    has_unsettled_commit: bool,
+    /// The memory of the changes that the last commit has left staged.
+    held_memory: usize,
     /// The journal has the base of the changes. Otherwise the next frame records it.
     has_base_record: bool,
     /// Any commit outdates it.
     small_save: Option<SmallSave>,
     limit: u64,
     torn: u64,
-    /// The disk was too full to record the recovery. The replay would not reach a new frame, so none is written yet.
-    is_unrecorded: Arc<AtomicBool>,
+    checkpoints: Arc<Checkpoints>,
+    /// The journal has a gap before this position, which a replay would not pass. So no frame is written until a
+    /// checkpoint has reached it.
+    gap_end: u64,
 }
 
 /// The files that end in [`DONE`], by their positions.
@@ -241,33 +277,42 @@ impl Staging {
             position = frame.end;
         }
         let sent = disk.read(SENT).map_err(failed)?.map(|bytes| format::sent(&bytes));
-        let mut sent = sent.transpose().map_err(damaged)?.unwrap_or_default();
+        let (keys_at, mut sent) = sent.transpose().map_err(damaged)?.unwrap_or_default();
+        let move_attempts = MoveAttempts::read(&*disk).map_err(failed)?;
         let torn = journal.end.saturating_sub(position);
         journal.keep_rest(position).map_err(failed)?;
-        journal.resume_after(sent.values().copied().fold(position, u64::max));
+        let frozen_positions = sent.values().flatten().map(|(_, frozen)| *frozen).chain(move_attempts.last_position());
+        journal.resume_after(frozen_positions.fold(position, u64::max));
         // If damage has cut the journal short, later versions are unknown to it and must not be overwritten.
-        sent.retain(|_, frozen| *frozen <= position);
-        let is_unrecorded = Arc::new(true.into());
+        sent.retain(|_, versions| {
+            versions.retain(|(_, frozen)| *frozen <= position);
+            !versions.is_empty()
+        });
         let mut staging = Self {
             folder: path.into(),
+            gap_end: journal.end,
+            has_unsettled_commit: !changes.by_key.is_empty(),
             journal,
             changes,
             sent,
+            move_attempts,
+            held_memory: 0,
             has_base_record: false,
             small_save: None,
             limit: u64::MAX,
             torn,
-            is_unrecorded,
+            checkpoints: Arc::default(),
         };
+        staging.rekey_sent(keys_at);
         match staging.record() {
             Err(error) if !is_full(&error) => Err(failed(error)),
             _ => Ok(staging),
         }
     }
 
-    /// Writes the first checkpoint after a recovery, unless that is done.
+    /// Writes a checkpoint after a gap in the journal, unless that is done.
     fn record(&mut self) -> io::Result<()> {
-        if self.is_unrecorded.load(Ordering::Acquire) {
+        if self.checkpoints.position.load(Ordering::Acquire) < self.gap_end {
             let freed = self.checkpoint()()?;
             self.release(freed);
         }
@@ -287,12 +332,13 @@ impl Staging {
             path: human::name(key),
             bytes: change.bytes(),
             since_ms: change.since_ms,
-            removed: change.draft.is_none(),
+            removed: change.shown().is_none(),
         });
         Waiting {
             changes: self.changes().len() as u64,
             bytes: self.bytes(),
-            since_ms: self.changes().values().map(|change| change.since_ms).min(),
+            since_ms: self.changes.since_ms,
+            open_files: self.unfinished().iter().take(PATHS_SHOWN).map(|key| human::name(key)).collect(),
             paths: paths.collect(),
             ..Waiting::default()
         }
@@ -328,16 +374,46 @@ impl Staging {
         self.journal.end
     }
 
-    /// Bytes used, and the most that its limit, the disk and the memory allow.
+    /// Bytes used, and the most that its limit and the disk allow.
     pub(super) fn usage(&self) -> io::Result<(u64, u64)> {
         let used = self.journal.bytes;
         let on_disk = self.journal.disk.free()?.saturating_add(used).saturating_sub(DISK_RESERVE);
-        Ok((used, if self.is_crowded() { 0 } else { self.limit.min(on_disk) }))
+        // A checkpoint frees the frames of changes without data. Their memory counts, so that the limit bounds them.
+        let for_changes = self.changes.memory.saturating_sub(MEMORY_LIMIT) as u64;
+        Ok((used, self.limit.saturating_sub(for_changes).min(on_disk)))
     }
 
-    /// Whether the changes take all the memory that they may.
+    /// Whether an upload would free much memory.
     pub(super) fn is_crowded(&self) -> bool {
-        self.changes.memory >= MEMORY_LIMIT
+        self.changes.memory >= self.held_memory + MEMORY_LIMIT
+    }
+
+    /// Whether a file or folder is staged at a key or, for a folder's key, below it.
+    pub(super) fn shows_any(&self, key: &Bytes) -> bool {
+        if key.ends_with(b"/") {
+            self.changes.shown.range(path::range_of(key)).next().is_some()
+        } else {
+            self.changes.shown.contains(key)
+        }
+    }
+
+    /// The keys of the unfinished files.
+    pub(super) fn unfinished(&self) -> &BTreeSet<Bytes> {
+        &self.changes.unfinished
+    }
+
+    /// The unfinished files without a previous version that were begun before this time.
+    pub(super) fn new_files_unfinished_since(&self, time_ms: u64) -> Vec<Bytes> {
+        let is_due = |change: &Change| !change.has_previous_version() && change.since_ms < time_ms;
+        self.unfinished().iter().filter(|key| self.changes().get(*key).is_some_and(is_due)).cloned().collect()
+    }
+
+    /// Lets the next commit publish the unfinished file at a key, if there is one. That holds after an error too.
+    pub(super) fn finish(&mut self, key: Bytes) -> io::Result<()> {
+        if !self.unfinished().contains(&key) {
+            return Ok(());
+        }
+        self.append_regardless(vec![(key, Record::Finish)])
     }
 
     /// Ends the journal's current file, so that later writes do not keep it on the disk.
@@ -352,29 +428,41 @@ impl Staging {
 
     /// Stages all of these, or none.
     pub(super) fn put(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
-        let records = puts.into_iter().zip(0..).map(|(put, number)| self.set(put, number, now_ms)).collect();
-        self.append(records, &[])
+        self.append(self.sets(puts, now_ms), &[])
+    }
+
+    /// Stages all of these, even after an error.
+    pub(super) fn put_regardless(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
+        self.append_regardless(self.sets(puts, now_ms))
     }
 
     /// Edits the draft that the mount shows at a key, and stages it first if it is not staged.
     pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: Edit<'_>, now_ms: u64) -> io::Result<()> {
-        let put = Put { key: key.clone(), shown: Some(shown.version), draft: Some(shown) };
-        let is_staged = self.changes().get(&key).is_some_and(|change| change.draft.is_some());
-        // This also drops `shown`: a second reference would make the edit copy the draft.
-        let first = Some(put).filter(|_| !is_staged).map(|put| self.set(put, 0, now_ms));
+        let mut puts = Vec::new();
+        if matches!(edit, Edit::Replace(_)) && !self.unfinished().contains(&key) {
+            let unfinished = Some(Arc::new(Draft { id: 0, ..Draft::clone(&shown) }));
+            puts.push(Put { key: key.clone(), shown: Some(shown.version), draft: Some(shown), unfinished });
+        } else if self.changes.shown.contains(&key) {
+            // A second reference would make the edit copy the draft.
+            drop(shown);
+        } else {
+            puts.push(Put::of(key.clone(), Some(shown.version), Some(shown)));
+        }
         let (record, bytes) = edit.split();
         if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE.0) {
             self.note_small_save(&key);
         }
-        self.append(first.into_iter().chain([(key, record)]).collect(), bytes)
+        let mut records = self.sets(puts, now_ms);
+        records.push((key, record));
+        self.append(records, bytes)
     }
 
-    /// A file that replaces a stored one is never cut short for the sake of others.
+    /// A file that others can see is never cut short for the sake of a small save.
     fn note_small_save(&mut self, growing: &Bytes) {
         let changes = self.changes();
-        let is_new = changes.get(growing).is_some_and(|change| change.based.is_none());
-        let has_other_file = changes.keys().any(|key| key != growing && !key.ends_with(b"/"));
-        let is_worth_it = is_new && has_other_file && changes.len() <= SMALL_SAVE.1;
+        let is_worth_it = self.unfinished().contains(growing)
+            && changes.len() <= SMALL_SAVE.1
+            && changes.keys().any(|key| key != growing && !key.ends_with(b"/"));
         let position = self.journal.end;
         self.small_save =
             is_worth_it.then(|| SmallSave { changes: changes.clone(), position, growing: growing.clone() });
@@ -387,15 +475,48 @@ impl Staging {
         Ok(())
     }
 
-    /// The record for the put with this number in the next frame.
-    fn set(&self, Put { key, shown, mut draft }: Put, number: u64, now_ms: u64) -> (Bytes, Record) {
+    /// The records for these puts, as the first ones of the next frame.
+    fn sets(&self, puts: Vec<Put>, now_ms: u64) -> Vec<(Bytes, Record)> {
         let made = self.journal.end;
-        if let Some(draft) = draft.as_mut().filter(|draft| draft.id == 0) {
-            // A frame has more bytes than records, so no id is given twice.
-            Arc::make_mut(draft).id = made + number;
+        // A frame has more bytes than drafts, so no id is given twice.
+        let mut next_id = made;
+        let mut records = Vec::with_capacity(puts.len() + 1);
+        for Put { key, shown, mut draft, mut unfinished } in puts {
+            let old = self.changes().get(&key);
+            let since_ms = match &unfinished {
+                Some(unfinished) => self.unfinished_since(unfinished),
+                None => old.map(|old| old.since_ms),
+            };
+            for draft in draft.iter_mut().chain(&mut unfinished).filter(|draft| draft.id == 0) {
+                Arc::make_mut(draft).id = next_id;
+                next_id += 1;
+            }
+            let based = old.map_or(shown, |old| old.based);
+            let since_ms = since_ms.unwrap_or(now_ms);
+            records.push((key, Record::Set(Change { based, draft, unfinished, since_ms, made })));
         }
-        let (based, since_ms) = self.changes().get(&key).map_or((shown, now_ms), |old| (old.based, old.since_ms));
-        (key, Record::Set(Change { based, draft, since_ms, made }))
+        records
+    }
+
+    /// When an unfinished file that is being renamed was begun.
+    fn unfinished_since(&self, file: &Draft) -> Option<u64> {
+        if file.id == 0 {
+            return None;
+        }
+        let mut unfinished = self.unfinished().iter().filter_map(|key| self.changes().get(key));
+        unfinished.find(|change| change.shown().is_some_and(|shown| shown.id == file.id)).map(|it| it.since_ms)
+    }
+
+    /// Applies records without data even if the journal cannot take them. The next checkpoint then has them.
+    fn append_regardless(&mut self, records: Vec<(Bytes, Record)>) -> io::Result<()> {
+        self.append(records.clone(), &[]).inspect_err(|_| {
+            let made = self.journal.end;
+            self.journal.resume_after(made + records.len() as u64);
+            self.gap_end = self.journal.end;
+            for (key, record) in records {
+                self.changes.apply(key, record, made, None);
+            }
+        })
     }
 
     fn append(&mut self, mut records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
@@ -406,7 +527,8 @@ impl Staging {
         let made = self.journal.end;
         let data = self.journal.append(&format::put_records(&records), bytes)?;
         self.has_base_record = true;
-        let applied = records.into_iter().try_for_each(|(key, record)| self.changes.apply(key, record, made, &data));
+        let applied =
+            records.into_iter().try_for_each(|(key, record)| self.changes.apply(key, record, made, Some(&data)));
         applied.ok_or_else(|| io::Error::other("an edit names a file that is not staged"))
     }
 
@@ -429,7 +551,7 @@ impl Staging {
     /// The moment after that save, or else the present one.
     pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> Frozen {
         match self.small_save.take() {
-            Some(SmallSave { changes, position, .. }) => Frozen { changes, position, time_ms, sent: self.sent.clone() },
+            Some(SmallSave { changes, position, .. }) => self.frozen(changes, position, time_ms),
             None => self.freeze(time_ms),
         }
     }
@@ -438,54 +560,48 @@ impl Staging {
         self.small_save = None;
         // Later writes should not keep much of the uploaded data on disk.
         self.journal.end_segment_from(self.journal.segment_len / 4);
-        Frozen { changes: self.changes().clone(), position: self.journal.end, time_ms, sent: self.sent.clone() }
+        self.frozen(self.changes().clone(), self.journal.end, time_ms)
     }
 
-    /// A job that records the versions about to be committed. After a crash they do not count as another device's.
-    ///
-    /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
-    pub(super) fn announce(
-        &mut self,
-        frozen: &Frozen,
-        versions: Vec<(Bytes, Version)>,
-    ) -> impl FnOnce() -> io::Result<()> + use<> {
-        for what in versions {
-            self.sent.entry(what).or_insert(frozen.position);
-        }
-        let (disk, bytes) = (self.journal.disk.clone(), format::put_sent(&self.sent));
-        move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
+    fn frozen(&mut self, changes: BTreeMap<Bytes, Change>, position: u64, time_ms: u64) -> Frozen {
+        self.has_unsettled_commit = true;
+        Frozen { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
     }
 
     /// Drops what was committed, and bases later changes on it. Returns the changes that are done.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
         self.small_save = None;
+        self.has_unsettled_commit = false;
+        self.held_memory = 0;
         let mut done = Vec::new();
-        let Changes { by_key, base, .. } = std::mem::take(&mut self.changes);
-        self.changes.base = base;
+        let Changes { by_key, base, mut moves, .. } = std::mem::take(&mut self.changes);
+        moves.retain(|step| step.position >= frozen.position);
+        self.changes = Changes { base, moves, ..Changes::default() };
         for (key, mut change) in by_key {
             if landed.held.contains(&key) {
-                self.changes.insert(key, change);
-                continue;
-            }
-            if change.made < frozen.position {
+                self.held_memory += change.memory();
+            } else if !change.outlasts(&frozen) {
                 done.push((key, change));
                 continue;
+            } else {
+                change.based = landed.versions.get(&key).copied().unwrap_or(change.based);
+                if change.unfinished.is_none() {
+                    change.since_ms = change.since_ms.max(frozen.time_ms);
+                }
             }
-            change.based = landed.versions.get(&key).copied().unwrap_or(change.based);
-            change.since_ms = change.since_ms.max(frozen.time_ms);
-            if let Some(draft) = &mut change.draft
-                && let Some(stored) = landed.drafts.get(&draft.id)
-            {
-                Arc::make_mut(draft).rebase(stored.origin.clone(), frozen.position);
+            for draft in change.draft.iter_mut().chain(&mut change.unfinished) {
+                if let Some(stored) = landed.drafts.get(&draft.id) {
+                    Arc::make_mut(draft).rebase(stored.origin.clone(), frozen.position);
+                }
             }
             self.changes.insert(key, change);
         }
-        self.sent.retain(|(key, _), _| landed.held.contains(key));
+        self.settle_sent(&landed.held, &landed.unpublished);
         done
     }
 
-    /// A job that writes a checkpoint and deletes unused segments. Pass its result to [`Staging::release`]. No other
-    /// checkpoint and no announcement may come in between.
+    /// A job that writes a checkpoint and deletes unused segments. Pass its result to [`Staging::release`]. No
+    /// announcement may come in between.
     pub(super) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused = self.journal.retire();
         // A checkpoint without changes leaves the base out.
@@ -493,11 +609,20 @@ impl Staging {
         let (sync, state) = (self.sync_without(&unused), format::put_state(self.journal.end, &self.changes));
         let (disk, is_settled) = (self.journal.disk.clone(), self.sent.is_empty());
         let done = self.changes().is_empty().then(|| format!("{:016x}{DONE}", self.journal.end));
-        let (is_unrecorded, sent) = (self.is_unrecorded.clone(), format::put_sent(&self.sent));
+        let checkpoints = self.checkpoints.clone();
+        let position = self.journal.end;
+        let sent = format::put_sent(position, &self.sent);
+        let attempts = self.move_attempts.retain_for(&self.changes.moves);
         let was_cut = self.torn > 0;
         move || {
+            let _turn = checkpoints.turn.lock();
+            let recorded = checkpoints.position.load(Ordering::Acquire);
+            // A checkpoint that closes a gap in the journal may have overtaken this one.
+            if recorded > position {
+                return Ok(Vec::new());
+            }
             sync()?;
-            if was_cut && is_unrecorded.load(Ordering::Acquire) {
+            if was_cut && recorded == 0 {
                 // The file may name versions that the journal has lost.
                 if is_settled { disk.remove(SENT).and_then(|()| disk.sync()) } else { disk.replace(SENT, &sent) }?;
             }
@@ -510,7 +635,8 @@ impl Staging {
                 }
                 (replaced, _) => replaced?,
             }
-            is_unrecorded.store(false, Ordering::Release);
+            checkpoints.position.store(position, Ordering::Release);
+            obsolete.extend(attempts);
             obsolete.extend(unused.iter().copied().map(journal::name).chain(is_settled.then(|| SENT.into())));
             obsolete.iter().try_for_each(|name| disk.remove(name))?;
             Ok(unused)

@@ -1,23 +1,20 @@
 //! Volumes on in-memory nodes, with uploads that are paused and cut off at chosen points.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::path::Path;
 use std::pin::pin;
-use std::task::Poll;
-
-use futures_util::future::maybe_done;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
 use super::view::{Access, Caller, New, SetStat};
 use super::*;
 use crate::cluster::tests::fake::Fault;
+use crate::session::UnpublishedUpload;
 use crate::session::tests::{Setup, losses};
 use crate::vault::entry::{Content, Entry, Kind};
 
 mod elsewhere;
 mod groups;
+mod model;
+mod publishing;
 
 const TOP: u64 = 1;
 
@@ -52,20 +49,40 @@ async fn stored(session: &Session) -> Files {
     files
 }
 
+fn new(parent: u64, name: &str, kind: Kind) -> New {
+    New { parent, name: name.into(), entry: Entry::inline(kind, ""), caller: Caller::default() }
+}
+
 impl Volume {
     async fn find(&self, parent: u64, name: &str) -> Result<u64, VolumeError> {
         Ok(self.with(|view| view.lookup(parent, name.as_bytes())).await?.ino)
     }
 
-    /// Opens a file at the top, and creates it if need be.
-    async fn file(&self, name: &str) -> u64 {
-        let new =
-            New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
-        let ino = match self.find(TOP, name).await {
+    /// The inode of the folder that a path is in, and its name there.
+    async fn place<'p>(&self, path: &'p str) -> (u64, &'p str) {
+        let mut names = Vec::from_iter(path.split('/'));
+        let name = names.pop().unwrap();
+        let mut folder = TOP;
+        for name in names {
+            folder = self.find(folder, name).await.unwrap();
+        }
+        (folder, name)
+    }
+
+    /// Opens a file for writing. If need be, it first makes an empty one, which is not unfinished.
+    async fn file(&self, path: &str) -> u64 {
+        let (parent, name) = self.place(path).await;
+        let ino = match self.find(parent, name).await {
             Ok(ino) => ino,
-            Err(_) => self.with(|view| view.create(&new)).await.unwrap().ino,
+            Err(_) => self.with(|view| view.create(&new(parent, name, Kind::File))).await.unwrap().ino,
         };
         self.with(|view| view.open(ino, Access::Writes)).await.map(|_| ino).unwrap()
+    }
+
+    /// Creates and opens an unfinished file.
+    async fn create(&self, path: &str) -> u64 {
+        let (parent, name) = self.place(path).await;
+        self.with(|view| view.create_open(&new(parent, name, Kind::File), Access::Writes)).await.unwrap().0.ino
     }
 
     async fn write(&self, name: &str, offset: usize, bytes: &[u8]) {
@@ -73,89 +90,49 @@ impl Volume {
         self.with(|view| view.write(ino, offset as u64, bytes)).await.unwrap();
     }
 
-    async fn step(&self, files: &mut Files, rng: &mut StdRng) {
-        let [name, other] = [(); 2].map(|()| rng.random_range('a'..'d').to_string());
-        let [at, len] = [(); 2].map(|()| rng.random_range(1..1_500_000) >> (5 * rng.random_range(0..3)));
-        let (ino, mut file) = (self.file(&name).await, files.remove(&name).unwrap_or_default());
-        assert!(self.read(ino, None, 0..u64::MAX).await.unwrap() == file);
-        match rng.random_range(0..10) {
-            0 => return self.with(|view| view.remove(TOP, name.as_bytes(), false)).await.unwrap(),
-            1 | 2 => {
-                self.with(|view| view.rename((TOP, name.as_bytes()), (TOP, other.as_bytes()), true)).await.unwrap();
-                return drop(files.insert(other, file));
-            }
-            3 => {
-                let set = SetStat { size: Some(at as u64), ..SetStat::default() };
-                self.with(|view| view.set_stat(ino, set, Caller::default())).await.unwrap();
-                file.resize(at, 0);
-            }
-            _ => {
-                let bytes = noise(rng.random(), len);
-                self.write(&name, at, &bytes).await;
-                file.extend_from_slice(&vec![0; (at + len).saturating_sub(file.len())]);
-                file[at..at + len].copy_from_slice(&bytes);
-            }
-        }
-        files.insert(name, file);
+    async fn truncate(&self, ino: u64, size: u64) {
+        let set = SetStat { size: Some(size), ..SetStat::default() };
+        self.with(|view| view.set_stat(ino, set, Caller::default())).await.unwrap();
     }
-}
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_make_no_conflict() {
-    let seed = std::env::var("POTLUCK_SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("seed {seed}");
-    let (setup, rng, mut files) = (Setup::new().await, &mut StdRng::seed_from_u64(seed), Files::new());
-    let mut folder = tempfile::tempdir().unwrap();
-    let mut mount = volume(&setup.device, folder.path()).await;
-    for _ in 0..20 {
-        mount.step(&mut files, rng).await;
-        let (mut moments, mut image) = (vec![files.clone()], None);
-        {
-            let sent = || std::fs::read(folder.path().join("sent")).ok();
-            let earlier = sent();
-            let mut flush = pin!(maybe_done(mount.flush()));
-            loop {
-                let mut polls = 0..rng.random_range(1..12);
-                let some = poll_fn(|context| match polls.next() {
-                    Some(_) => flush.as_mut().poll(context).map(Some),
-                    None => Poll::Ready(None),
-                });
-                if some.await.is_some() {
-                    break flush.take_output().unwrap().unwrap();
-                }
-                // A read may wait for a chunk that the upload has begun to fetch.
-                let helping = async {
-                    tokio::time::sleep(Duration::from_secs(3)).await;
-                    flush.as_mut().await;
-                    std::future::pending().await
-                };
-                tokio::select! {
-                    biased;
-                    () = mount.step(&mut files, rng) => {}
-                    () = helping => {}
-                }
-                moments.push(files.clone());
-                // What a kill would leave now that the commit is announced, and may still reach the nodes.
-                if let Ok(_no_job) = mount.recording.try_lock()
-                    && sent().is_some_and(|sent| Some(sent) != earlier)
-                {
-                    let copy = tempfile::tempdir().unwrap();
-                    for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {
-                        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-                    }
-                    image = Some((copy, files.clone()));
+    /// Gives a file new contents, and closes it.
+    async fn save(&self, path: &str, bytes: &[u8]) {
+        let ino = self.file(path).await;
+        self.truncate(ino, 0).await;
+        self.with(|view| view.write(ino, 0, bytes)).await.unwrap();
+        self.close(ino, 0, Access::Writes);
+    }
+
+    async fn rename(&self, from: &str, to: &str) {
+        let (source, old) = self.place(from).await;
+        let (target, new) = self.place(to).await;
+        self.with(|view| view.rename((source, old.as_bytes()), (target, new.as_bytes()), true)).await.unwrap();
+    }
+
+    /// All files and folders, as a program finds them.
+    async fn shown(&self) -> Files {
+        let mut files = Files::new();
+        let mut folders = vec![(TOP, String::new())];
+        while let Some((folder, key)) = folders.pop() {
+            let mut names = Vec::new();
+            let add = |line: Line<'_>| {
+                names.push((String::from_utf8_lossy(line.name).into_owned(), line.stat.kind));
+                false
+            };
+            self.list(Listing::new(folder, u64::MAX, 0, false), add).await.unwrap();
+            self.view().end_listing(u64::MAX);
+            for (name, kind) in names.into_iter().filter(|(name, _)| !matches!(&name[..], "." | ".." | ".snapshots")) {
+                let ino = self.find(folder, &name).await.unwrap();
+                if kind == Kind::Dir {
+                    folders.push((ino, format!("{key}{name}/")));
+                    files.insert(format!("{key}{name}/"), Vec::new());
+                } else {
+                    files.insert(format!("{key}{name}"), self.read(ino, None, 0..u64::MAX).await.unwrap().into());
                 }
             }
         }
-        assert!(moments.contains(&stored(&setup.device).await), "a commit shows one moment");
-        if let Some(killed) = image.filter(|_| rng.random()) {
-            (folder, files) = killed;
-            mount = volume(&setup.device, folder.path()).await;
-        }
+        files
     }
-    mount.flush().await.unwrap();
-    assert!(stored(&setup.device).await == files && mount.waiting().changes == 0);
 }
 
 #[tokio::test]
@@ -219,7 +196,7 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
 }
 
 #[tokio::test]
-async fn a_small_save_cuts_short_only_a_new_file_that_is_large() {
+async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
     let setup = Setup::new().await;
     let (mount, film) = (volume_of(&setup.device).await, vec![7; uploads::PLENTY as usize]);
     mount.write("stored", 0, b"old").await;
@@ -227,11 +204,10 @@ async fn a_small_save_cuts_short_only_a_new_file_that_is_large() {
     for (first, len, goes_first) in
         [("stored", film.len(), false), ("thesis", 3 << 20, false), ("new", film.len(), true)]
     {
-        mount.write("note", 0, first.as_bytes()).await;
-        for (name, len) in [(first, len), ("film", film.len())] {
-            mount.write(name, 0, &film[..4096]).await;
-            mount.write(name, 4096, &film[4096..len]).await;
-        }
+        mount.save("note", first.as_bytes()).await;
+        let ino = if first == "stored" { mount.file(first).await } else { mount.create(first).await };
+        mount.with(|view| view.write(ino, 0, &film[..4096])).await.unwrap();
+        mount.with(|view| view.write(ino, 4096, &film[4096..len])).await.unwrap();
         let has_one = mount.view().staging.as_ref().unwrap().has_small_save_before(uploads::PLENTY);
         assert_eq!(has_one, goes_first, "{first}");
         mount.flush().await.unwrap();
@@ -281,9 +257,11 @@ async fn only_bytes_that_pass_once_are_a_stream() {
     let (ino, view) = (mount.file("film").await, || mount.view());
     let opens = |access| view().open(ino, access).unwrap();
     assert!(!opens(Access::Reads));
-    (0..2).for_each(|_| view().close(ino));
+    view().close(ino, Access::Reads);
+    view().close(ino, Access::Writes);
     assert!(opens(Access::Fills) && opens(Access::Reads), "nobody caches a file while it is filled");
-    (0..2).for_each(|_| view().close(ino));
+    view().close(ino, Access::Reads);
+    view().close(ino, Access::Fills);
     view().set_stat(ino, SetStat { size: Some(1 << 30), ..SetStat::default() }, Caller::default()).unwrap();
     view().forget(ino, 1);
     let ino = mount.find(TOP, "film").await.unwrap();
@@ -314,5 +292,8 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
         assert_eq!(offset, 0, "one reply has room for all names, whichever nodes it must fetch");
     }
     assert!(names.contains(&"150".into()), "{names:?}");
-    assert_eq!(mount.with(|view| view.rename((TOP, b"photos"), (TOP, b"moved"), true)).await, Err(VolumeError::Failed));
+
+    mount.rename("photos", "moved").await;
+    mount.flush().await.unwrap();
+    assert_eq!(mount.read(mount.file("moved/150").await, None, 0..9).await.unwrap(), "new");
 }

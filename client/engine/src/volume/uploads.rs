@@ -60,6 +60,8 @@ pub(super) struct Uploads {
     pub(super) failure: Option<(String, Instant)>,
     /// What the last upload has left out, if it has stored the rest.
     pub(super) held: Option<Held>,
+    /// The journal's position up to which an upload has done all that it can.
+    covered: Option<u64>,
     /// The last upload has found no room for its data.
     pub(super) lacks_room: bool,
 }
@@ -68,8 +70,6 @@ pub(super) struct Uploads {
 pub(super) struct Held {
     keys: BTreeSet<Bytes>,
     bytes: u64,
-    /// The journal's position at that commit.
-    position: u64,
     retry: Instant,
 }
 
@@ -122,7 +122,10 @@ impl Volume {
         off_thread(job).await
     }
 
+    /// Makes all changes so far durable, and lets the next commit publish this file even if it is still open.
     pub async fn fsync(&self, ino: u64) -> Result<(), VolumeError> {
+        let finished = self.view().finish(ino);
+        finished.map_err(|error| self.disk_failed(&error))?;
         self.sync().await.map_err(|error| self.disk_failed(&error))?;
         if !self.settings.sync_cluster {
             return Ok(());
@@ -203,7 +206,8 @@ impl Volume {
             (None, None) => {}
         }
         let retry = now + (now - since).clamp(QUIET, RETRY_LIMIT);
-        uploads.held = (!keys.is_empty()).then_some(Held { keys, bytes, position, retry });
+        uploads.covered = (why.is_none() || !keys.is_empty()).then_some(position);
+        uploads.held = (!keys.is_empty()).then_some(Held { keys, bytes, retry });
         uploads.lacks_room = why.is_some_and(UploadError::is_for_room);
     }
 
@@ -212,10 +216,10 @@ impl Volume {
         self.view().staging.as_ref().filter(|staging| !staging.changes().is_empty()).map(Staging::position)
     }
 
-    /// The same, unless only held changes wait.
+    /// The same, unless only held changes and unfinished files wait, and nothing has happened to them.
     pub(super) fn news(&self) -> Option<u64> {
-        let held = self.uploads.lock().held.as_ref().map(|held| held.position);
-        self.position().filter(|position| Some(*position) != held)
+        let covered = self.uploads.lock().covered;
+        self.position().filter(|position| Some(*position) != covered)
     }
 
     fn has_plenty(&self) -> bool {
@@ -259,9 +263,12 @@ impl Volume {
 
     pub(super) async fn until_due(&self) {
         let (mut seen, mut first, mut last) = (None, Instant::now(), Instant::now());
+        self.finish_overdue();
         while !self.has_plenty() {
             let is_pressed = tokio::time::timeout(TICK, self.pressed.notified()).await.is_ok();
-            let (position, now) = (self.news(), Instant::now());
+            self.finish_overdue();
+            let position = self.news();
+            let now = Instant::now();
             if self.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
                 return;
             }
@@ -302,7 +309,6 @@ impl Volume {
     /// A small save that came before a large copy gets a commit of its own. One that came after it cannot: each commit
     /// shows one moment, and the save may depend on the copy, as a branch of git does on its pack.
     async fn upload_in_order(&self, scope: Scope, progress: &Progress) -> Result<Left, UploadError> {
-        // That commit has the first part of the large file, as any may once plenty of it is written.
         if self.view().staging.as_ref().is_some_and(|staging| staging.has_small_save_before(PLENTY)) {
             self.upload(scope, Staging::freeze_small_save, progress).await?;
         }
@@ -319,7 +325,11 @@ impl Volume {
         let plan = self.plan_rebase(OldBase::Known(&self.base().state), base, 0, IfUnreadable::Fail).await?;
         let mut view = self.view();
         plan.apply(&mut view, self.session.now_ms())?;
-        Ok(view.staging.as_mut().map(|staging| freeze(staging, self.session.now_ms())))
+        let Some(staging) = &mut view.staging else { return Ok(None) };
+        let mut frozen = freeze(staging, self.session.now_ms());
+        let first_missing = staging.first_move_missing_in(base);
+        frozen.moves.retain(|step| step.position >= first_missing);
+        Ok(Some(frozen))
     }
 
     fn upload<'a>(
@@ -335,6 +345,11 @@ impl Volume {
             }
             let mut writer = self.session.writer().await?;
             let Some(frozen) = self.freeze_for(writer.base(), freeze).await? else { return Ok(Left::default()) };
+            if let Some(staging) = &self.view().staging
+                && !frozen.moves.is_empty()
+            {
+                writer.before_sending(staging.announce_moves(&frozen));
+            }
             let is_on_shown_base = writer.base().files_id() == self.base().state.files_id();
             let bytes: u64 = frozen.changes.values().map(Change::bytes).sum();
             if bytes >= INDEXED || is_retry {
@@ -360,14 +375,19 @@ impl Volume {
             let space = *self.space.lock();
             let space = space.after(&self.session, committed.bytes_stored).await;
             let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
-            let landed = commit.landed(&frozen, &base).await?;
-            let held = landed.held.clone();
+            // Waiting for an unfinished file is no failure.
+            let mut held = std::mem::take(&mut commit.stuck);
+            if !held.is_empty() {
+                held.extend(commit.held.iter().cloned());
+            }
+            let landed = commit.landed(&self.session, &frozen, &base).await?;
             let turn = self.rebasing.lock().await;
             let plan = if is_on_shown_base && base.state.files_id() == own_files {
                 RebasePlan::default()
             } else {
                 let shown = self.base();
-                self.plan_rebase(OldBase::Known(&shown.state), &base.state, frozen.position, IfUnreadable::Fail).await?
+                let since = if landed.held.is_empty() { frozen.position } else { 0 };
+                self.plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail).await?
             };
             self.session.keep_own_commit(&base.state);
             self.settle(frozen, landed, plan, base)?;

@@ -9,11 +9,15 @@ mod databases;
 mod erased;
 mod inodes;
 mod listing;
+mod moves;
 mod names;
+mod removed;
 mod stat;
+mod unfinished;
 mod versions;
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
 
@@ -26,7 +30,9 @@ pub(super) use self::inodes::ROOT;
 use self::inodes::{Inodes, Link};
 use self::listing::{Cursor, WATCHED_FOLDERS};
 pub use self::listing::{Line, Listing};
+use self::moves::{AppliedMoves, Stored};
 pub use self::names::New;
+use self::removed::EmptyRanges;
 pub use self::stat::{Caller, NewTime, SetStat, Stat, XattrRule, nanoseconds};
 pub(super) use self::versions::Versions;
 use super::VolumeError;
@@ -71,16 +77,19 @@ impl Met {
 }
 
 /// The draft of an inode that is open or was removed.
+#[derive(Default)]
 struct Held {
     /// It counts only while nothing is staged under the inode's name, and may be `None` otherwise.
     draft: Option<Arc<Draft>>,
     handles: u64,
+    /// How many of those can write.
+    writers: u64,
     /// It belongs to a snapshot.
     is_past: bool,
     /// A stream has created it, so the kernel should cache none of it until it is closed.
     is_filled: bool,
-    /// It was opened for writing, and has not been closed by all programs since.
-    is_writable: bool,
+    /// It is a database that was open for writing together with a journal, or such a journal.
+    is_database: bool,
 }
 
 pub struct View {
@@ -98,6 +107,8 @@ pub struct View {
     pub(super) upload_search: Arc<Search>,
     settings: Settings,
     host: String,
+    moves: AppliedMoves,
+    empty_ranges: EmptyRanges,
     inodes: Inodes,
     held: HashMap<u64, Held>,
     /// The members of [open databases](databases) that hide the base. No member of these groups is staged.
@@ -112,8 +123,11 @@ pub struct View {
 impl View {
     pub(super) fn new(base: Base, staging: Option<Staging>, settings: Settings, host: String) -> Self {
         let mtime_ns = (base.state.committed_ms as i64).saturating_mul(1_000_000);
+        let first_move = staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(&base.state));
         Self {
             base: Arc::new(base),
+            moves: AppliedMoves::starting_at(first_move),
+            empty_ranges: EmptyRanges::default(),
             staging,
             nodes: Nodes::default(),
             now_ns: 0,
@@ -149,37 +163,53 @@ impl View {
         Ok(self.meet(folder, from, Detail::Whole)?.map(|(key, met)| (key, met.draft())))
     }
 
-    /// The first key from this one on that is staged or retained, with its draft.
-    fn first_local(&self, from: &[u8]) -> Option<(&Bytes, &Option<Arc<Draft>>)> {
+    /// The first key from this one on that is staged or retained, with what is shown there.
+    fn first_local(&self, from: &[u8]) -> Option<(&Bytes, Option<&Arc<Draft>>)> {
         let range = (Included(from), Unbounded);
-        let staged = self.changes().range::<[u8], _>(range).next().map(|(key, change)| (key, &change.draft));
-        let retained = self.retained.range::<[u8], _>(range).next().map(|(key, member)| (key, &member.draft));
+        let staged = self.changes().range::<[u8], _>(range).next().map(|(key, change)| (key, change.shown()));
+        let retained = self.retained.range::<[u8], _>(range).next().map(|(key, member)| (key, member.draft.as_ref()));
         staged.into_iter().chain(retained).min_by_key(|(key, _)| *key)
     }
 
-    fn meet(&mut self, folder: &[u8], mut from: Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
-        let mut removed = 0;
-        loop {
-            let staged = self.first_local(&from).map(|(key, draft)| (key.clone(), draft.clone().map(Met::Staged)));
-            let stored = match &staged {
-                Some((key, _)) if *key == from => None,
-                _ => self.base.seek(&mut self.nodes, &from, detail).map_err(|stop| stop.in_scan(&from, removed))?,
-            };
-            let (key, met) = match (stored, staged) {
-                (Some(stored), Some(staged)) if staged.0 <= stored.key => staged,
-                (Some(stored), _) => (stored.key.clone(), Some(Met::Stored(stored))),
-                (None, Some(staged)) => staged,
-                (None, None) => return Ok(None),
-            };
-            match met {
-                _ if !key.starts_with(folder) => return Ok(None),
-                Some(met) => return Ok(Some((key, met))),
-                None => (from, removed) = (after(&key), removed + 1),
-            }
-        }
+    fn meet(&mut self, folder: &[u8], start: Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
+        let mut from = start.clone();
+        let met = self.pass_removed(folder, &mut from, detail);
+        self.empty_ranges.insert(start..from);
+        met
     }
 
-    /// The base's entry at exactly this key.
+    /// Advances `from` as long as nothing is shown there.
+    fn pass_removed(&mut self, folder: &[u8], from: &mut Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
+        while from.starts_with(folder) {
+            if let Some(end) = self.empty_ranges.end_of(from) {
+                *from = end.clone();
+                continue;
+            }
+            let staged = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned().map(Met::Staged)));
+            let stored = match &staged {
+                Some((key, _)) if key == from => Stored::Nothing,
+                _ => self.seek_stored(from, detail)?,
+            };
+            let (key, met) = match (stored, staged) {
+                (Stored::At(key, _) | Stored::NothingBefore(key), Some(staged)) if staged.0 <= key => staged,
+                (Stored::At(key, origin), _) => (key, Some(Met::Stored(origin))),
+                (Stored::NothingBefore(key), _) => {
+                    *from = key;
+                    continue;
+                }
+                (Stored::Nothing, Some(staged)) => staged,
+                (Stored::Nothing, None) => break,
+            };
+            match met {
+                _ if !key.starts_with(folder) => break,
+                Some(met) => return Ok(Some((key, met))),
+                None => *from = after(&key),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The entry that the base stores at exactly this key, wherever a staged move shows it.
     pub(super) fn stored(&mut self, key: &[u8]) -> Result<Option<Origin>, Stop> {
         Ok(self.base.seek(&mut self.nodes, key, Detail::Whole)?.filter(|origin| origin.key == key))
     }
@@ -188,8 +218,8 @@ impl View {
     fn at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Stop> {
         if !key.ends_with(b"/") {
             return match self.first_local(key) {
-                Some((found, draft)) if found == key => Ok(draft.clone()),
-                _ => Ok(self.stored(key)?.map(|origin| Arc::new(Draft::of(origin)))),
+                Some((found, draft)) if found == key => Ok(draft.cloned()),
+                _ => Ok(self.stored_at(key)?.map(|origin| Arc::new(Draft::of(origin)))),
             };
         }
         let mut from = key.clone();
@@ -207,9 +237,7 @@ impl View {
 
     /// Whether a draft is staged at a key or, for a folder, below it.
     fn has_staged(&self, key: &Bytes) -> bool {
-        let is_within = |other: &Bytes| other == key || (key.ends_with(b"/") && other.starts_with(key));
-        let mut within = self.changes().range(key.clone()..).take_while(|(other, _)| is_within(other));
-        within.any(|(_, change)| change.draft.is_some())
+        self.staging.as_ref().is_some_and(|staging| staging.shows_any(key))
     }
 
     /// What a name in a folder stands for.
@@ -281,10 +309,24 @@ impl View {
         }
     }
 
+    /// Stages entries that a new base would hide.
+    pub(super) fn pin(&mut self, pins: Vec<Put>, now_ms: u64) -> io::Result<()> {
+        if !pins.is_empty() {
+            self.empty_ranges = EmptyRanges::default();
+        }
+        self.staging.as_mut().map_or(Ok(()), |staging| staging.pin(pins, now_ms))
+    }
+
     /// Shows another state below the staged changes. Their file groups must have been pinned.
     pub(super) fn set_base(&mut self, base: Base) {
+        let mut first_move = 0;
         if let Some(staging) = &mut self.staging {
             staging.set_base(base.state.encoded_heads());
+            first_move = staging.first_move_missing_in(&base.state);
+        }
+        if base.state.files_id() != self.base.state.files_id() || first_move != self.moves.first {
+            self.moves = AppliedMoves::starting_at(first_move);
+            self.empty_ranges = EmptyRanges::default();
         }
         self.base = Arc::new(base);
     }
@@ -292,6 +334,8 @@ impl View {
     /// Moves on to the base that a commit has made. Inodes of committed files stay valid, with their pages.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed, base: Base) {
         self.set_base(base);
+        self.moves = AppliedMoves::default();
+        self.empty_ranges = EmptyRanges::default();
         let Some(staging) = &mut self.staging else { return };
         for (key, change) in staging.settle(frozen, landed) {
             if landed.retained.contains(&key) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
+use serde::Serialize;
 use serde_json::json;
 
 use super::teller::Teller;
@@ -39,20 +40,45 @@ pub(crate) struct Umount {
     pub(crate) options: Options,
 }
 
+/// The JSON output of `--flush`.
+#[derive(Serialize)]
+struct FlushReport {
+    /// The mountpoints.
+    flushed: Vec<String>,
+    /// The new or truncated files that are still open, and that other computers do not see yet.
+    held_back: Vec<String>,
+}
+
+/// How the uploads of several staging folders have ended.
+struct Uploaded {
+    /// The worst exit code.
+    code: ExitCode,
+    open_files: Vec<String>,
+}
+
 pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_loss: bool) -> anyhow::Result<ExitCode> {
     let places = match path {
         Some(path) => staged::at(context, &Mountpoint::named(path)?).await?,
         None => staged::all(context)?,
     };
-    let code = upload_each(context, &places, if accept_loss { Request::AcceptLoss } else { Request::Flush }).await;
+    let request = if accept_loss { Request::AcceptLoss } else { Request::Flush };
+    let Uploaded { code, open_files } = upload_each(context, &places, request).await;
     if let Some(path) = path {
         holds_no_local_files(path).await?;
     }
-    if code == ExitCode::Success && context.screen.json {
-        let paths: Vec<_> = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy()).collect();
-        context.screen.object(&json!({ "flushed": paths }))?;
-    } else if code == ExitCode::Success {
+    if code != ExitCode::Success {
+        return Ok(code);
+    }
+    if context.screen.json {
+        let flushed = places.iter().map(|(_, place)| place.mountpoint().to_string_lossy().into()).collect();
+        context.screen.object(&serde_json::to_value(FlushReport { flushed, held_back: open_files })?)?;
+    } else if open_files.is_empty() {
         context.screen.remark("the cluster has everything")?;
+    } else {
+        for path in open_files {
+            context.screen.warn(format!("{path} is held back until it is closed or synced: a program is writing it"));
+        }
+        context.screen.remark("the cluster has everything else")?;
     }
     Ok(code)
 }
@@ -65,7 +91,7 @@ pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Resul
         None | Some(Occupant::Writable) => {}
         Some(occupant) => mountpoint.unmount(occupant != Occupant::ReadOnly).await?,
     }
-    let code = upload_each(context, &places, Request::Unmount).await;
+    let code = upload_each(context, &places, Request::Unmount).await.code;
     // The mount's process may have died before it could unmount.
     if let Some(Occupant::Dead { .. }) = mountpoint.occupant().await {
         mountpoint.unmount(true).await?;
@@ -91,32 +117,37 @@ async fn holds_no_local_files(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One failure stops no other upload. Returns the worst exit code.
-async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> ExitCode {
-    let mut worst = ExitCode::Success;
+/// One failure stops no other upload.
+async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> Uploaded {
+    let mut all = Uploaded { code: ExitCode::Success, open_files: Vec::new() };
     for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
         let mut session = None;
         for (vault, place) in of_vault {
-            if let Err(error) = upload(context, (vault, &mut session), place, request).await {
-                let code = Failure::of(&error).code.max(ExitCode::Fault);
-                context.screen.error(&failure::text(&error), code);
-                worst = worst.max(code);
+            match upload(context, (vault, &mut session), place, request).await {
+                Ok(open_files) => all.open_files.extend(open_files),
+                Err(error) => {
+                    let code = Failure::of(&error).code.max(ExitCode::Fault);
+                    context.screen.error(&failure::text(&error), code);
+                    all.code = all.code.max(code);
+                }
             }
         }
         if let Some(session) = session {
             session.close().await;
         }
     }
-    worst
+    all
 }
 
 /// Has the cluster take the changes of one staging folder. It opens the `session` once that is needed.
+///
+/// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
     context: &Context<'_>,
     (vault, session): (&VaultFolder, &mut Option<Session>),
     place: &Place,
     request: Request,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Vec<String>> {
     let mut teller = Teller::new(context.screen, place.mountpoint());
     if request == Request::Unmount {
         let serving = place.ask(Request::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
@@ -131,19 +162,22 @@ pub(super) async fn upload(
             exit_of(pid).await;
         }
         if asked?.is_some() {
-            return Ok(());
+            return Ok(Vec::new());
         }
     }
     let flush = if request == Request::Unmount { Request::Flush } else { request };
     loop {
         let claim = place.claim(flush, |report| teller.progress(&report.waiting)).await?;
-        let Claim::Held(staging) = claim else { return Ok(()) };
+        let staging = match claim {
+            Claim::Held(staging) => staging,
+            Claim::Answered(report) => return Ok(report.waiting.open_files),
+        };
         let waiting = staging.waiting();
         if session.is_none() || waiting.changes == 0 {
             teller.tell(News::Torn(place.clone(), staging.torn()));
         }
         match session {
-            _ if waiting.changes == 0 => return Ok(()),
+            _ if waiting.changes == 0 => return Ok(Vec::new()),
             Some(session) => {
                 let tell = |news| teller.tell(news);
                 let done = match flush {
@@ -153,7 +187,7 @@ pub(super) async fn upload(
                 match done {
                     // The new mount gets time to take the lock, and is asked next.
                     Err(MountError::Yielded) => tokio::time::sleep(HANDOVER).await,
-                    done => return Ok(done?),
+                    done => return Ok(done.map(|()| Vec::new())?),
                 }
             }
             None => {

@@ -129,7 +129,8 @@ fn show(
     screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), words(report)))?;
     for change in &waiting.paths {
         let size = if change.removed { "removed".into() } else { human::size(change.bytes) };
-        screen.line(format!("  {}  {size:>9}  {}", human::date(change.since_ms), change.path))?;
+        let note = if waiting.open_files.contains(&change.path) { " (still open)" } else { "" };
+        screen.line(format!("  {}  {size:>9}  {}{note}", human::date(change.since_ms), change.path))?;
     }
     match waiting.changes.saturating_sub(waiting.paths.len() as u64) {
         0 => Ok(()),
@@ -144,6 +145,9 @@ fn words(Report { pid, waiting, .. }: &Report) -> String {
         (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
         (None, _) if waiting.uploading => {
             format!("The upload is under way, with {} done", human::size(waiting.uploaded))
+        }
+        (None, _) if waiting.bytes == 0 && !waiting.open_files.is_empty() => {
+            "A new or truncated file is published when it is closed or synced".into()
         }
         (None, _) => "The upload begins when writing pauses".into(),
     };

@@ -120,7 +120,7 @@ async fn apply(volume: &Volume, change: &FileChange) -> Result<(), VolumeError> 
             for (offset, part) in (0..).step_by(REQUEST_SIZE).zip(bytes.chunks(REQUEST_SIZE)) {
                 volume.with(|view| view.write(ino, offset, part)).await?;
             }
-            volume.close(ino, ino);
+            volume.close(ino, ino, Access::Writes);
             Ok(())
         }
         FileChange::Remove { path } => {

@@ -80,7 +80,19 @@ pub struct State {
     pub(in crate::session) file_heads: Arc<[SignedHead]>,
 }
 
+/// Identifies a commit by its entry in version vectors. A device never uses one twice.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommitStamp {
+    pub(crate) number: u64,
+    pub(crate) counter: u64,
+}
+
 impl State {
+    /// Whether this commit is among its ancestors.
+    pub(crate) fn includes(&self, commit: CommitStamp) -> bool {
+        self.vector.get(commit.number) >= commit.counter
+    }
+
     /// The same state for a search. All that is read of it or its snapshots goes through the catalog.
     pub(crate) fn with_catalog(&self) -> Self {
         Self { source: Source::Catalog, ..self.clone() }

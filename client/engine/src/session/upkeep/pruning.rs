@@ -337,6 +337,7 @@ impl Writer {
         let number = self.joined.sweep.0 + 1;
         self.upload.name_sweep(number);
         let gifts = Box::pin(self.prune_gifts()).await?;
+        Box::pin(self.publish_abandoned_uploads()).await?;
         let mut alive = self.alive(progress).await?;
         alive.extend(gifts.stripes());
         let listing = Sweep::new(number, &alive);

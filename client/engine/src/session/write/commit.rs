@@ -20,7 +20,7 @@ use crate::session::history::state::{Freshness, Heads};
 use crate::session::local::home::Counter;
 use crate::session::outage::Until;
 use crate::session::setup::offline::CommitEffect;
-use crate::session::{Progress, SessionError};
+use crate::session::{CommitStamp, Progress, SessionError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
 use crate::vault::tree::{self, Root, Subtree};
 use crate::vault::{NodeStore, unwritable};
@@ -301,6 +301,9 @@ impl Writer {
         // never changes its number, though, so it must save every count.
         if self.acknowledged.take().is_none() || self.session.is_guest() {
             self.seat.set_counter(&Counter { clean: false, ..counter })?;
+        }
+        if let Some(hook) = &self.before_sending {
+            hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
         }
         let mut written = inner.cluster.write_head(&head).await;
         for _ in 0..ATTEMPTS {

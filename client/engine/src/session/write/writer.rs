@@ -25,7 +25,7 @@ use crate::cluster::Stale;
 use crate::session::history::merging::{GUEST_LIMIT, Joined, Link};
 use crate::session::history::state::Heads;
 use crate::session::local::home::{Counter, SEATS, Seat};
-use crate::session::{Holes, HomeError, LostState, Progress, Session, SessionError, State};
+use crate::session::{CommitStamp, Holes, HomeError, LostState, Progress, Session, SessionError, State};
 use crate::vault::entry::Entry;
 use crate::vault::pack;
 use crate::vault::path;
@@ -68,6 +68,8 @@ impl Preparer {
     }
 }
 
+type CommitHook = Box<dyn Fn(CommitStamp) -> std::io::Result<()> + Send + Sync>;
+
 /// A writer of a vault on this machine.
 pub struct Writer {
     pub(in crate::session) session: Session,
@@ -108,6 +110,8 @@ pub struct Writer {
     pub(super) remembered: Option<Instant>,
     /// When a quorum last answered, if no other device was writing then.
     pub(in crate::session) heard: Option<Instant>,
+    /// Is told of each commit before it is sent.
+    pub(super) before_sending: Option<CommitHook>,
     /// When this writer started or last attempted a checkpoint.
     checked: Instant,
     has_checked: bool,
@@ -225,6 +229,7 @@ impl Session {
             seen: None,
             remembered: None,
             heard: heads.stale.is_none().then(Instant::now),
+            before_sending: None,
             checked: Instant::now(),
             has_checked: false,
             upload,
@@ -389,6 +394,18 @@ impl Writer {
         self.change(key, Some(entry)).await
     }
 
+    /// Like [`Writer::put_entry`], for a caller that makes sure itself that no name is both a file and a directory.
+    pub(crate) async fn put_entry_unchecked(&mut self, key: Bytes, entry: Entry) -> Result<(), SessionError> {
+        self.change(key, Some(entry)).await?;
+        self.open_dir = Bytes::new();
+        Ok(())
+    }
+
+    /// Has `hook` called before each commit is sent. If it fails, that commit is not sent.
+    pub(crate) fn before_sending(&mut self, hook: impl Fn(CommitStamp) -> std::io::Result<()> + Send + Sync + 'static) {
+        self.before_sending = Some(Box::new(hook));
+    }
+
     /// Removes the entry at exactly this key. A directory's contents stay.
     pub async fn remove_entry(&mut self, key: Bytes) -> Result<(), SessionError> {
         self.change(key, None).await
@@ -423,7 +440,7 @@ impl Writer {
     }
 
     /// Whether anything is in the directory with this key, itself included.
-    async fn has_below(&self, dir: &Bytes) -> Result<bool, SessionError> {
+    pub(crate) async fn has_below(&self, dir: &Bytes) -> Result<bool, SessionError> {
         let mut changed = self.changes.range(dir.clone()..).take_while(|(key, _)| key.starts_with(dir));
         if changed.any(|(_, change)| change.is_some()) {
             return Ok(true);

@@ -14,7 +14,7 @@ use crate::vault::tree;
 const SEARCHED: usize = 1000;
 
 /// The writer in a conflict copy's name, if the commits do not tell.
-const UNKNOWN: &str = "unknown";
+pub(crate) const UNKNOWN_WRITER: &str = "unknown";
 
 /// The commits that lead to a state.
 pub(crate) struct History<'a> {
@@ -35,9 +35,9 @@ impl History<'_> {
     ) -> String {
         let content = Some(file.content_id(keys));
         let (mut host, mut earlier, mut is_whole) =
-            (self.own.unwrap_or(UNKNOWN).to_string(), VecDeque::from(self.tips.clone()), true);
+            (self.own.unwrap_or(UNKNOWN_WRITER).to_string(), VecDeque::from(self.tips.clone()), true);
         for _ in 0..SEARCHED {
-            let Some(next) = earlier.pop_front() else { return if is_whole { host } else { UNKNOWN.into() } };
+            let Some(next) = earlier.pop_front() else { return if is_whole { host } else { UNKNOWN_WRITER.into() } };
             let Ok(commit) = Commit::load(store, keys, &next).await else {
                 is_whole = false;
                 continue;
@@ -49,7 +49,7 @@ impl History<'_> {
                 earlier = commit.parents.iter().map(|parent| parent.commit).collect();
             }
         }
-        UNKNOWN.into()
+        UNKNOWN_WRITER.into()
     }
 
     /// The last entry of a folder that is gone.

@@ -8,7 +8,7 @@ use super::{Preparing, Step};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, is_loss};
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Conflict, Side, copy_name, is_free};
+use crate::vault::merge::{Conflict, Side, copy_name};
 use crate::volume::staging::{Change, Version};
 
 /// Whose version of a group the commit leaves under its name.
@@ -68,8 +68,8 @@ impl Preparing<'_> {
 
     async fn has_plausible_root(&self, group: &FileGroup) -> Result<bool, SessionError> {
         let FileGroup::Database(database) = group else { return Ok(true) };
-        let staged = self.frozen.changes.get(database).and_then(|change| change.draft.as_ref());
-        if staged.is_some_and(|draft| group.allows_root_size(draft.size)) {
+        let staged = self.frozen.changes.get(database);
+        if staged.is_some_and(|change| change.drafts().any(|draft| group.allows_root_size(draft.size))) {
             return Ok(true);
         }
         Ok(self.before.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
@@ -102,7 +102,7 @@ impl Preparing<'_> {
             self.frozen.changes.get(*key).is_some_and(|change| change.based != Some(Version::of(entry)))
         };
         let Some((key, written)) = theirs.significant().find(is_theirs).or(theirs.newest()) else { return Ok(()) };
-        let device = self.writer.writer_of(key, written).await;
+        let device = self.writer_of(key, written).await;
         let side = Side { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;
         loop {
@@ -110,7 +110,7 @@ impl Preparing<'_> {
             let copy = theirs.fitting_root(copy_name(group.root(), written, &side, number));
             let members = theirs.copied_to(&copy);
             let is_staged = members.keys().any(|key| self.frozen.changes.contains_key(key));
-            if !is_staged && is_free(&self.before, self.before.keys(), &self.before.root, &copy).await? {
+            if !is_staged && self.before.is_free(&copy).await? {
                 for (key, entry) in members {
                     self.put(&key, entry).await?;
                 }

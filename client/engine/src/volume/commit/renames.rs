@@ -24,7 +24,7 @@ impl Preparing<'_> {
         let mut arrivals = Vec::new();
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != Kind::Dir) else { continue };
-            let source = &draft.origin.key;
+            let source = &self.before.shown_key(&draft.origin.key);
             let began_as = Version::of(&draft.origin.entry);
             let is_plain_rename = draft.is_unwritten()
                 && !is_in_trash(key)

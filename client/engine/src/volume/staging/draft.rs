@@ -35,6 +35,10 @@ impl Version {
         group.is_significant(member, u64::from(self != *EMPTY))
     }
 
+    pub(in crate::volume) fn number(self) -> u64 {
+        self.0
+    }
+
     pub(in crate::volume) fn of(entry: &Entry) -> Self {
         if entry.kind == Kind::Dir {
             return Self::FOLDER;
@@ -134,6 +138,11 @@ impl Draft {
     /// Whether its content is still that of its origin.
     pub(in crate::volume) fn is_unwritten(&self) -> bool {
         self.extents.is_empty() && self.size == self.origin.entry.size
+    }
+
+    /// Whether any of its bytes are in the journal.
+    pub(in crate::volume) fn has_data(&self) -> bool {
+        self.staged > 0
     }
 
     /// Whether any of its bytes are those of its origin.

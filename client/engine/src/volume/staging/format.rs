@@ -1,6 +1,5 @@
 //! The bytes of the journal's records and of the files `state` and `sent`. Layout: LOCAL-STATE.md, "Staging".
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,11 +8,12 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use super::changes::{Change, Changes, Record};
 use super::draft::{Draft, Extent, Fill, Metadata, Origin, Version};
 use super::journal::{Frame, Journal, POSITION_LIMIT};
+use super::moves::FolderMove;
+use super::sent::{self, Sent};
 use crate::vault::entry::{ENTRY_LIMIT, Entry};
-use crate::vault::path::PATH_LIMIT;
 use crate::vault::pointer::{Anywhere, StripeRef};
 
-/// From version 2 on, the state names the base of its changes.
+/// Version 1 lacks the base, folder moves and unfinished files.
 const VERSION: u16 = 2;
 
 const SET: u8 = 1;
@@ -21,9 +21,9 @@ const DESCRIBE: u8 = 2;
 const WRITE: u8 = 3;
 const ZERO: u8 = 4;
 const BASE: u8 = 5;
-
-/// The versions that went into commits whose outcome is not recorded yet, each with the position that it shows.
-pub(super) type Sent = BTreeMap<(Bytes, Version), u64>;
+const SET_UNFINISHED: u8 = 6;
+const FINISH: u8 = 7;
+const MOVE: u8 = 8;
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -36,11 +36,13 @@ pub(super) fn put_records(records: &[(Bytes, Record)]) -> Vec<u8> {
     for (key, record) in records {
         out.bytes(key);
         match record {
-            Record::Set(change) => put_change(out.u8(SET), change),
+            Record::Set(change) => put_set(&mut out, change),
             Record::Describe(metadata) => put_entry(out.u8(DESCRIBE), &metadata.onto(Entry::dir())),
             Record::Write(fill) => put_fill(out.u8(WRITE), fill),
             Record::Zero(fill) => put_fill(out.u8(ZERO), fill),
             Record::Base(heads) => _ = out.u8(BASE).bytes(heads),
+            Record::Finish => _ = out.u8(FINISH),
+            Record::Move(step) => put_move(out.u8(MOVE), step),
         }
     }
     out.into_bytes()
@@ -52,7 +54,9 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
     while input.left() > 0 {
         let key = key(input)?;
         let record = match input.u8("record")? {
-            SET => Record::Set(change(input, journal)?),
+            tag @ (SET | SET_UNFINISHED) => Record::Set(change(tag, input, journal)?),
+            FINISH => Record::Finish,
+            MOVE => Record::Move(folder_move(key.clone(), made, input)?),
             DESCRIBE => Record::Describe(Metadata::of(&entry(input)?)),
             WRITE => match fill(input)? {
                 fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
@@ -64,7 +68,7 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
             BASE => Record::Base(heads(input)?),
             _ => return Err(invalid("record")),
         };
-        changes.apply(key, record, made, &frame.data).ok_or(invalid("edited file"))?;
+        changes.apply(key, record, made, Some(&frame.data)).ok_or(invalid("edited file"))?;
     }
     Ok(())
 }
@@ -74,7 +78,11 @@ pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
         out.varint(position);
         let base = changes.base.as_ref().filter(|_| !changes.by_key.is_empty());
         put_optional(out, base, |out, heads| _ = out.bytes(heads));
-        changes.by_key.iter().for_each(|(key, change)| put_change(out.bytes(key), change));
+        out.varint(changes.moves.len() as u64);
+        for step in &changes.moves {
+            put_move(out.bytes(&step.source).varint(step.position), step);
+        }
+        changes.by_key.iter().for_each(|(key, change)| put_set(out.bytes(key), change));
     })
 }
 
@@ -82,10 +90,17 @@ pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
 pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> {
     let (version, input) = &mut opened(bytes)?;
     let position = position(input)?;
-    let base = if *version >= 2 { optional(input, heads)? } else { None };
-    let mut changes = Changes { base, ..Changes::default() };
+    let mut changes = Changes::default();
+    if *version >= 2 {
+        changes.base = optional(input, heads)?;
+        for _ in 0..input.count("moves", input.left())? {
+            changes.moves.push(folder_move(key(input)?, self::position(input)?, input)?);
+        }
+    }
     while input.left() > 0 {
-        changes.insert(key(input)?, change(input, journal)?);
+        let key = key(input)?;
+        let tag = if *version >= 2 { input.u8("record")? } else { SET };
+        changes.insert(key, change(tag, input, journal)?);
     }
     Ok((position, changes))
 }
@@ -95,21 +110,27 @@ pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
     position(input)
 }
 
-pub(super) fn put_sent(sent: &Sent) -> Vec<u8> {
+/// The keys are those at the journal's position `keys_at`.
+pub(super) fn put_sent(keys_at: u64, sent: &Sent) -> Vec<u8> {
     sealed(|out| {
-        for ((key, version), frozen) in sent {
-            out.bytes(key).u64(version.0).varint(*frozen);
+        out.varint(keys_at);
+        for (key, versions) in sent {
+            for (version, frozen) in versions {
+                out.bytes(key).u64(version.0).varint(*frozen);
+            }
         }
     })
 }
 
-pub(super) fn sent(bytes: &[u8]) -> Decoded<Sent> {
-    let (_, input) = &mut opened(bytes)?;
+/// The position at which the keys were valid, and the versions.
+pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
+    let (format, input) = &mut opened(bytes)?;
+    let keys_at = if *format >= 2 { position(input)? } else { 0 };
     let mut sent = Sent::new();
     while input.left() > 0 {
-        sent.insert((key(input)?, version(input)?), position(input)?);
+        sent::note(&mut sent, key(input)?, version(input)?, position(input)?);
     }
-    Ok(sent)
+    Ok((keys_at, sent))
 }
 
 pub(super) fn sealed(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
@@ -127,19 +148,36 @@ fn opened(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
     Ok((input.version("staging", VERSION)?, input))
 }
 
-fn put_change(out: &mut Encoder, change: &Change) {
+fn put_set(out: &mut Encoder, change: &Change) {
+    out.u8(if change.unfinished.is_some() { SET_UNFINISHED } else { SET });
     out.varint(change.since_ms).varint(change.made);
     put_optional(out, change.based, |out, based| _ = out.u64(based.0));
     put_optional(out, change.draft.as_deref(), put_draft);
+    if let Some(unfinished) = &change.unfinished {
+        put_draft(out, unfinished);
+    }
 }
 
-fn change(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Change> {
+fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Change> {
     Ok(Change {
         since_ms: input.varint("time")?,
         made: position(input)?,
         based: optional(input, version)?,
         draft: optional(input, |input| draft(input, journal))?.map(Arc::new),
+        unfinished: (tag == SET_UNFINISHED).then(|| draft(input, journal)).transpose()?.map(Arc::new),
     })
+}
+
+fn put_move(out: &mut Encoder, step: &FolderMove) {
+    out.bytes(&step.target).u8(step.moves_stored.into()).varint(step.time_ms);
+}
+
+fn folder_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
+    let target = key(input)?;
+    if !source.ends_with(b"/") || !target.ends_with(b"/") {
+        return Err(invalid("moved folder"));
+    }
+    Ok(FolderMove { source, target, position, moves_stored: input.u8("move")? != 0, time_ms: input.varint("time")? })
 }
 
 fn put_draft(out: &mut Encoder, draft: &Draft) {
@@ -195,7 +233,8 @@ fn optional<T>(input: &mut Decoder<'_>, take: impl FnOnce(&mut Decoder<'_>) -> D
 }
 
 fn key(input: &mut Decoder<'_>) -> Decoded<Bytes> {
-    input.bytes("key", PATH_LIMIT).map(Bytes::copy_from_slice)
+    // A staged folder move can make a key longer than the vault allows.
+    input.bytes("key", input.left()).map(Bytes::copy_from_slice)
 }
 
 fn heads(input: &mut Decoder<'_>) -> Decoded<Bytes> {

@@ -3,26 +3,16 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use bytes::Bytes;
-
 use super::changes::Record;
 use super::{Change, Put, Staging, Version};
 use crate::file_group::FileGroup;
 
 impl Staging {
-    /// The groups with a change at or after this position of the journal. Most are single files.
+    /// The groups with an unfinished file, or a change from this position of the journal on. Most are single files.
     pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
-        let changed = self.changes().iter().filter(|(_, change)| change.made >= position);
+        let changed =
+            self.changes().iter().filter(|(_, change)| change.made >= position || change.unfinished.is_some());
         changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
-    }
-
-    pub(in crate::volume) fn has_changed_since(&self, group: &FileGroup, position: u64) -> bool {
-        group.members_in(self.changes()).iter().any(|(_, change)| change.made >= position)
-    }
-
-    /// Whether a commit of this staging, whose outcome is not recorded yet, has put this version there.
-    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
-        self.sent.contains_key(&(key.clone(), version))
     }
 
     /// Stages members of a group as the mount shows them.

@@ -44,45 +44,16 @@ impl Pair {
         Self { setup, laptop, mount, _home }
     }
 
-    /// The inode of the folder that a path is in, and its name there.
-    async fn place<'p>(&self, path: &'p str) -> (u64, &'p str) {
-        let mut names = Vec::from_iter(path.split('/'));
-        let name = names.pop().unwrap();
-        let mut folder = TOP;
-        for name in names {
-            folder = self.mount.find(folder, name).await.unwrap();
-        }
-        (folder, name)
-    }
-
-    async fn open(&self, path: &str) -> u64 {
-        let (parent, name) = self.place(path).await;
-        let new = New { parent, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
-        let ino = match self.mount.find(parent, name).await {
-            Ok(ino) => ino,
-            Err(_) => self.mount.with(|view| view.create(&new)).await.unwrap().ino,
-        };
-        self.mount.with(|view| view.open(ino, Access::Writes)).await.unwrap();
-        ino
-    }
-
     async fn edit(&self, edits: Edits<'_>) {
         for (path, text) in edits {
-            let Some(text) = text else {
-                let (folder, name) = self.place(path).await;
-                self.mount.with(|view| view.remove(folder, name.as_bytes(), false)).await.unwrap();
-                continue;
-            };
-            let ino = self.open(path).await;
-            let empty = SetStat { size: Some(0), ..SetStat::default() };
-            self.mount.with(|view| view.set_stat(ino, empty, Caller::default())).await.unwrap();
-            self.mount.with(|view| view.write(ino, 0, &contents(path, text))).await.unwrap();
-            self.mount.close(ino, 0);
+            match text {
+                Some(text) => self.mount.save(path, &contents(path, text)).await,
+                None => {
+                    let (folder, name) = self.mount.place(path).await;
+                    self.mount.with(|view| view.remove(folder, name.as_bytes(), false)).await.unwrap();
+                }
+            }
         }
-    }
-
-    async fn rename(&self, from: &str, to: &str) {
-        self.mount.with(|view| view.rename((TOP, from.as_bytes()), (TOP, to.as_bytes()), false)).await.unwrap();
     }
 
     /// The vault's files after an upload, as `path=text`. The mark of a conflict copy is written as `!`.
@@ -102,7 +73,7 @@ impl Pair {
     }
 }
 
-fn short(path: &str) -> String {
+pub(super) fn short(path: &str) -> String {
     match (path.find(" (conflict "), path.rfind(')')) {
         (Some(start), Some(end)) => format!("{}!{}", &path[..start], &path[end + 1..]),
         _ => path.into(),
@@ -194,7 +165,7 @@ async fn a_mount_keeps_showing_its_own_database_until_the_upload() {
     pair.edit(&[("a.db-wal", Some("log"))]).await;
     commit(&pair.setup.device, &[("a.db", Some("new")), ("a.db-journal", Some("hot"))]).await;
     pair.mount.refresh().await.unwrap();
-    assert_eq!(pair.mount.read(pair.open("a.db").await, None, 0..4).await.unwrap(), "base");
+    assert_eq!(pair.mount.read(pair.mount.file("a.db").await, None, 0..4).await.unwrap(), "base");
     assert_eq!(pair.mount.find(TOP, "a.db-journal").await, Err(VolumeError::NotFound));
 }
 
@@ -205,8 +176,8 @@ async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_
     for (theirs, files) in [(checkpoint, "a!.db=new a.db=base a.db-wal=log"), (reader, "a.db=base a.db-wal=log")] {
         for looks_names_up in [false, true] {
             let pair = Pair::with(DATABASE).await;
-            pair.open("a.db").await;
-            let journal = pair.open("a.db-wal").await;
+            pair.mount.file("a.db").await;
+            let journal = pair.mount.file("a.db-wal").await;
             pair.mount.flush().await.unwrap();
             commit(&pair.setup.device, theirs).await;
             pair.mount.refresh().await.unwrap();
@@ -223,7 +194,7 @@ async fn an_open_database_stays_with_its_journal_when_another_computer_replaces_
 async fn closing_a_database_does_not_delete_the_journal_of_another_computer() {
     for reads_again in [false, true] {
         let pair = Pair::with(DATABASE).await;
-        let database = pair.open("a.db").await;
+        let database = pair.mount.file("a.db").await;
         pair.edit(&[("a.db-wal", Some("")), ("a.db-shm", Some("read"))]).await;
         pair.mount.flush().await.unwrap();
         commit(&pair.setup.device, &[("a.db-wal", Some("log")), ("a.db-shm", Some("written"))]).await;
@@ -234,16 +205,16 @@ async fn closing_a_database_does_not_delete_the_journal_of_another_computer() {
             pair.uploaded().await;
         }
         pair.edit(&[("a.db-shm", None), ("a.db-wal", None)]).await;
-        pair.mount.close(database, 0);
+        pair.mount.close(database, 0, Access::Writes);
         assert_eq!(pair.uploaded().await, "a.db=base a.db-shm=written a.db-wal=log");
-        assert_eq!(pair.mount.read(pair.open("a.db-wal").await, None, 0..9).await.unwrap(), "log");
+        assert_eq!(pair.mount.read(pair.mount.file("a.db-wal").await, None, 0..9).await.unwrap(), "log");
     }
 }
 
 #[tokio::test]
 async fn an_idle_connection_writes_no_journal_beside_a_newer_database() {
     let pair = Pair::with(&[("a.db", Some("SQLite format 3\0base"))]).await;
-    pair.open("a.db").await;
+    pair.mount.file("a.db").await;
     commit(&pair.setup.device, &[("a.db", Some("SQLite format 3\0new"))]).await;
     pair.mount.refresh().await.unwrap();
     pair.edit(&[("a.db-wal", Some("log"))]).await;
@@ -253,13 +224,13 @@ async fn an_idle_connection_writes_no_journal_beside_a_newer_database() {
 #[tokio::test]
 async fn a_closed_database_shows_the_other_computers_version() {
     let pair = Pair::with(DATABASE).await;
-    let database = pair.open("a.db").await;
+    let database = pair.mount.file("a.db").await;
     commit(&pair.setup.device, &[("a.db", Some("new")), ("a.db-wal", Some("log"))]).await;
     pair.mount.refresh().await.unwrap();
     assert_eq!(pair.mount.find(TOP, "a.db-wal").await, Err(VolumeError::NotFound));
-    pair.mount.close(database, 0);
-    assert_eq!(pair.mount.read(pair.open("a.db").await, None, 0..3).await.unwrap(), "new");
-    assert_eq!(pair.mount.read(pair.open("a.db-wal").await, None, 0..3).await.unwrap(), "log");
+    pair.mount.close(database, 0, Access::Writes);
+    assert_eq!(pair.mount.read(pair.mount.file("a.db").await, None, 0..3).await.unwrap(), "new");
+    assert_eq!(pair.mount.read(pair.mount.file("a.db-wal").await, None, 0..3).await.unwrap(), "log");
 }
 
 #[tokio::test]
@@ -275,7 +246,7 @@ async fn a_database_on_an_unknown_base_gets_no_journal_from_the_vault() {
 #[tokio::test]
 async fn an_edit_does_not_follow_a_file_into_the_trash() {
     let pair = Pair::with(&[("Drafts/book", Some("one"))]).await;
-    pair.rename("Drafts", ".Trash-1000").await;
+    pair.mount.rename("Drafts", ".Trash-1000").await;
     commit(&pair.setup.device, &[("Drafts/book", Some("two"))]).await;
     assert_eq!(pair.uploaded().await, ".Trash-1000/book=one Drafts/book=two");
 }
@@ -284,12 +255,20 @@ async fn an_edit_does_not_follow_a_file_into_the_trash() {
 async fn an_edit_follows_a_rename_or_is_a_reported_conflict() {
     let base = &[("Drafts/book", Some("one")), ("Drafts/notes", Some("one"))];
     let pair = Pair::with(base).await;
-    pair.rename("Drafts", "Book").await;
+    pair.mount.rename("Drafts", "Book").await;
     pair.edit(&[("Book/notes", Some("ours"))]).await;
     commit(&pair.setup.device, &[("Drafts/book", Some("two")), ("Drafts/notes", Some("theirs"))]).await;
-    assert_eq!(pair.uploaded().await, "Book/book=two Book/notes=ours Drafts/notes=theirs");
-    assert_eq!(pair.conflicts().await, ["Book/notes Drafts/notes"]);
-    assert_eq!(pair.mount.read(pair.open("Book/book").await, None, 0..9).await.unwrap(), "two");
+    assert_eq!(pair.uploaded().await, "Book/book=two Book/notes=ours Book/notes!=theirs");
+    assert_eq!(pair.conflicts().await, ["Book/notes Book/notes!"]);
+    assert_eq!(pair.mount.read(pair.mount.file("Book/book").await, None, 0..9).await.unwrap(), "two");
+
+    let pair = Pair::with(base).await;
+    pair.mount.rename("Drafts/book", "book").await;
+    pair.mount.rename("Drafts/notes", "notes").await;
+    pair.edit(&[("notes", Some("ours"))]).await;
+    commit(&pair.setup.device, &[("Drafts/book", Some("two")), ("Drafts/notes", Some("theirs"))]).await;
+    assert_eq!(pair.uploaded().await, "Drafts/notes=theirs book=two notes=ours");
+    assert_eq!(pair.conflicts().await, ["notes Drafts/notes"]);
 
     let renamed = &[("Drafts/book", None), ("Book/book", Some("one"))];
     let files = "Book/book=one Drafts/book=two Drafts/notes=one";
@@ -297,14 +276,54 @@ async fn an_edit_follows_a_rename_or_is_a_reported_conflict() {
 }
 
 #[tokio::test]
-async fn a_repository_that_is_renamed_here_and_changed_elsewhere_stays_whole_under_both_names() {
+async fn a_repository_follows_the_rename_of_its_folder_as_a_whole() {
     let pair = Pair::with(REPOSITORY).await;
-    pair.rename("r", "s").await;
+    pair.mount.rename("r", "s").await;
     commit(&pair.setup.device, &[("r/.git/objects/2", Some("new"))]).await;
-    let files = "r/.git/index=base r/.git/objects/1=base r/.git/objects/2=new r/.git/refs/main=base \
-                 s/.git/index=base s/.git/objects/1=base s/.git/refs/main=base";
+    let files = "s/.git/index=base s/.git/objects/1=base s/.git/objects/2=new s/.git/refs/main=base";
     assert_eq!(pair.uploaded().await, files);
-    assert_eq!(pair.conflicts().await, ["s/.git/ r/.git/"]);
+}
+
+#[tokio::test]
+async fn a_database_in_a_renamed_folder_conflicts_as_a_whole() {
+    let pair = Pair::with(&[("d/a.db", Some("base"))]).await;
+    pair.edit(&[("d/a.db-wal", Some("log"))]).await;
+    pair.mount.rename("d", "e").await;
+    commit(&pair.setup.device, &[("d/a.db", Some("new"))]).await;
+    assert_eq!(pair.uploaded().await, "e/a!.db=new e/a.db=base e/a.db-wal=log");
+}
+
+#[tokio::test]
+async fn a_renamed_folder_survives_what_another_computer_does_to_both_names() {
+    let same_rename: Edits<'_> = &[("a/f", None), ("b/f", Some("edited"))];
+    for (theirs, files) in [
+        (&[("a/f", None)][..], "b/f=base"),
+        (&[("a/f", None), ("c/f", Some("base"))], "b/f=base c/f=base"),
+        (same_rename, "b/f=edited"),
+        (&[("b/g", Some("theirs"))], "b!/g=theirs b/f=base"),
+        (&[("b", Some("theirs"))], "b!=theirs b/f=base"),
+    ] {
+        for remounts in [false, true] {
+            let mut pair = Pair::with(&[("a/f", Some("base"))]).await;
+            pair.mount.rename("a", "b").await;
+            commit(&pair.setup.device, theirs).await;
+            if remounts {
+                pair = pair.remounted().await;
+            }
+            assert_eq!(pair.uploaded().await, files);
+        }
+    }
+}
+
+#[tokio::test]
+async fn renaming_a_folder_stages_one_change() {
+    let names = Vec::from_iter((0..500).map(|number| format!("a/{number}")));
+    let pair = Pair::with(&Vec::from_iter(names.iter().map(|name| (&name[..], Some("text"))))).await;
+    pair.mount.rename("a", "b").await;
+    assert_eq!(pair.mount.waiting().changes, 1);
+    let shown = pair.mount.shown().await;
+    pair.uploaded().await;
+    assert!(shown.len() == 501 && stored(&pair.setup.device).await == shown);
 }
 
 #[tokio::test]

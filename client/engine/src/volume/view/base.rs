@@ -27,9 +27,6 @@ const HISTORY: &[u8] = b"\0/history/";
 /// Digits of a snapshot's id in its folder's name, as `potluck snapshots` shows them.
 const ID_DIGITS: usize = 8;
 
-/// A scan that has passed this many entries loads ahead.
-const LONG_SCAN: usize = 64;
-
 /// Why an operation did not finish. It has changed nothing.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -39,26 +36,10 @@ pub enum Stop {
     Disk(io::Error),
     /// It needs this tree node.
     Needs(Box<Absent>),
-    /// It is likely to need the nodes of so many entries from this key on.
-    NeedsMany {
-        from: Bytes,
-        entries: usize,
-    },
     /// It needs the list of the files' earlier versions.
     NeedsVersions,
     /// A tree node cannot be read. Keys go on here, if at all.
     Lost(Option<Bytes>),
-}
-
-impl Stop {
-    /// The stop of a scan that has `passed` entries before `from`. The scan will begin again, so it asks for twice as
-    /// many, or it would take quadratic time.
-    pub(super) fn in_scan(self, from: &Bytes, passed: usize) -> Self {
-        match self {
-            Self::Needs(_) if passed >= LONG_SCAN => Self::NeedsMany { from: from.clone(), entries: 2 * passed },
-            stop => stop,
-        }
-    }
 }
 
 impl From<VolumeError> for Stop {
@@ -182,23 +163,6 @@ impl Base {
         let loaded = self.reader.load_node(&mut nodes.loaded, &node).await;
         nodes.lost.extend(loaded.as_ref().is_err_and(is_loss).then_some(node));
         loaded
-    }
-
-    /// Fetches the nodes of so many entries, up to the first lost one.
-    pub(in crate::volume) async fn load_many(
-        &self,
-        nodes: &mut Nodes,
-        mut from: Bytes,
-        mut entries: usize,
-    ) -> Result<(), SessionError> {
-        while entries > 0 {
-            match self.seek(nodes, &from, Detail::Whole) {
-                Ok(Some(found)) => (from, entries) = (after(&found.key), entries - 1),
-                Err(Stop::Needs(node)) => self.load(nodes, *node).await?,
-                _ => break,
-            }
-        }
-        Ok(())
     }
 }
 

@@ -54,23 +54,34 @@ impl View {
         // A second reference to a staged draft would make the next write copy it.
         let draft = Some(draft).filter(|draft| draft.id == 0);
         let is_filled = access == Access::Fills;
-        let held = self.held.entry(ino).or_insert(Held { draft, handles: 0, is_past, is_filled, is_writable: false });
+        let held = self.held.entry(ino).or_insert(Held { draft, is_past, is_filled, ..Held::default() });
         held.handles += 1;
-        held.is_writable |= access != Access::Reads;
-        Ok(is_stream || held.is_filled)
+        held.writers += u64::from(access != Access::Reads);
+        let is_stream = is_stream || held.is_filled;
+        if let Some(key) = key
+            && access != Access::Reads
+        {
+            self.note_journal(ino, &key);
+        }
+        Ok(is_stream)
     }
 
-    pub(in crate::volume) fn close(&mut self, ino: u64) {
+    /// Releases a handle that was opened with this `access`.
+    pub(in crate::volume) fn close(&mut self, ino: u64, access: Access) {
         let Some(held) = self.held.get_mut(&ino) else { return };
         held.handles = held.handles.saturating_sub(1);
-        if held.handles > 0 {
-            return;
-        }
-        held.is_writable = false;
-        if self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
+        held.writers = held.writers.saturating_sub(u64::from(access != Access::Reads));
+        let was_last_writer = access != Access::Reads && held.writers == 0;
+        if held.handles == 0 && self.inodes.get(ino).is_none_or(|inode| inode.link != Link::Removed) {
             self.held.remove(&ino);
         }
+        if !was_last_writer {
+            return;
+        }
         self.release_closed_databases();
+        if let Err(error) = self.finish(ino) {
+            tracing::warn!(%error, "a file was closed, but the journal could not record that");
+        }
     }
 
     /// Whether an inode with this key is in the folder of snapshots.
@@ -135,7 +146,11 @@ impl View {
 
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
         let (size, now_ns) = (range(0, size)?.end, self.now_ns);
-        self.edit(ino, |_, _| Ok(Some(Edit::Zero(Fill { range: size..u64::MAX, size, now_ns }))))
+        let fill = Fill { range: size..u64::MAX, size, now_ns };
+        self.edit(ino, |view, draft| {
+            let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
+            Ok(Some(if begins_version { Edit::Replace(fill) } else { Edit::Zero(fill) }))
+        })
     }
 
     /// Extends a file or zeroes a range. It reserves no space.

@@ -10,15 +10,12 @@ use super::Stat;
 use super::base::{SNAPSHOTS, Stop, after};
 use super::inodes::{Link, ROOT};
 use super::stat::{Caller, SETGID, permissions, stored_mode};
-use super::{Found, Held, NAME_MAX, View};
+use super::{Access, Found, Held, NAME_MAX, View};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::volume::VolumeError;
 use crate::volume::staging::{Draft, Put};
-
-/// Most entries that one rename moves. Each takes about a KiB of memory. Beyond that, `EXDEV` makes `mv` copy.
-const MOVED_LIMIT: usize = 500_000;
 
 /// Something to create.
 pub struct New {
@@ -35,7 +32,7 @@ fn key_for(folder: &[u8], name: &[u8], kind: Kind) -> Result<Bytes, VolumeError>
 }
 
 fn removal((key, draft): &Found) -> Put {
-    Put { key: key.clone(), shown: Some(draft.version), draft: None }
+    Put::of(key.clone(), Some(draft.version), None)
 }
 
 impl View {
@@ -50,24 +47,48 @@ impl View {
 
     /// Stages the puts, and new times for the folders that they change.
     fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
-        let (mut top, now_ms) = (self.top.clone(), self.now_ms());
-        for (key, mut draft) in folders {
-            Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
-            match key.is_empty() {
-                true => top = draft,
-                false => puts.push(Put { key, shown: Some(draft.version), draft: Some(draft) }),
-            }
-        }
+        let top = self.touch_folders(&mut puts, folders);
         for put in &puts {
             self.stage_retained(&put.key)?;
+            if !self.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
+                self.empty_ranges.remove(put.key.clone()..after(&put.key));
+            }
         }
+        let now_ms = self.now_ms();
         self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
         self.top = top;
         Ok(())
     }
 
+    /// Adds the puts that give folders new times. Returns the top folder as it is afterwards.
+    fn touch_folders(&self, puts: &mut Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Arc<Draft> {
+        let mut top = self.top.clone();
+        for (key, mut draft) in folders {
+            Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
+            if key.is_empty() {
+                top = draft;
+            } else {
+                puts.push(Put::of(key, Some(draft.version), Some(draft)));
+            }
+        }
+        top
+    }
+
     /// Creates a file, folder, link, pipe or socket, and counts a lookup of it.
     pub fn create(&mut self, new: &New) -> Result<Stat, Stop> {
+        self.create_with(new, |key, draft| Put::of(key, None, Some(draft)))
+    }
+
+    /// Creates a file and [opens](View::open) it. If the handle can write, the file is unfinished.
+    pub fn create_open(&mut self, new: &New, access: Access) -> Result<(Stat, bool), Stop> {
+        let stat = match access {
+            Access::Reads => self.create(new)?,
+            _ => self.create_with(new, |key, draft| Put { key, shown: None, draft: None, unfinished: Some(draft) })?,
+        };
+        Ok((stat, self.open(stat.ino, access)?))
+    }
+
+    fn create_with(&mut self, new: &New, put: fn(Bytes, Arc<Draft>) -> Put) -> Result<Stat, Stop> {
         let (folder, around) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
         if self.find(&folder, &new.name)?.is_some() {
@@ -81,7 +102,7 @@ impl View {
         draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, group);
         draft.metadata.touch(self.now_ns);
         let draft = Arc::new(draft);
-        self.stage(vec![Put { key: key.clone(), shown: None, draft: Some(draft.clone()) }], [(folder, around)])?;
+        self.stage(vec![put(key.clone(), draft.clone())], [(folder, around)])?;
         // The kernel may still know a file of this name that another device has removed.
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
             self.inodes.unname(old, Link::Superseded);
@@ -115,17 +136,14 @@ impl View {
         self.inodes.unname(ino, Link::Removed);
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
             Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-            let handles = self.held.get(&ino).map_or(0, |held| held.handles);
-            self.held.insert(
-                ino,
-                Held { draft: Some(draft), handles, is_past: false, is_filled: false, is_writable: false },
-            );
+            let held = self.held.entry(ino).or_default();
+            *held = Held { draft: Some(draft), handles: held.handles, writers: held.writers, ..Held::default() };
         }
     }
 
     pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
         let folders = [self.parent(from.0)?, self.parent(to.0)?];
-        let (source, mut draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
+        let (source, draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
         let (target, is_folder) = (key_for(&folders[1].0, to.1, draft.kind())?, source.ends_with(b"/"));
         let replaced = self.find(&folders[1].0, to.1)?;
         match &replaced {
@@ -136,11 +154,16 @@ impl View {
             Some(replaced) => self.may_go(replaced, is_folder)?,
             None => {}
         }
-        let mut puts = if is_folder { self.moves_below(&source, &target)? } else { Vec::new() };
-        puts.push(removal(&(source, draft.clone())));
-        Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
-        puts.push(Put { key: target, shown: replaced.as_ref().map(|(_, old)| old.version), draft: Some(draft) });
-        self.stage(puts, folders.into_iter().skip(usize::from(from.0 == to.0)))?;
+        let folders = folders.into_iter().skip(usize::from(from.0 == to.0));
+        if is_folder {
+            let mut puts = Vec::new();
+            let top = self.touch_folders(&mut puts, folders);
+            self.move_folder((source, draft), target, replaced.as_ref(), puts)?;
+            self.top = top;
+        } else {
+            let puts = self.file_move((source, draft), target, replaced.as_ref());
+            self.stage(puts, folders)?;
+        }
         if let Some(replaced) = replaced {
             self.orphan(to.0, replaced);
         }
@@ -150,21 +173,17 @@ impl View {
         Ok(())
     }
 
-    /// The puts that move a folder's contents. The vault is keyed by path, so every entry moves, but no data does.
-    fn moves_below(&mut self, source: &Bytes, target: &[u8]) -> Result<Vec<Put>, Stop> {
-        let (mut puts, mut from) = (Vec::new(), after(source));
-        while let Some(found) = self.first(source, from.clone()).map_err(|stop| stop.in_scan(&from, puts.len() / 2))? {
-            let key = Bytes::from([target, &found.0[source.len()..]].concat());
-            if key.len() > PATH_LIMIT {
-                return Err(VolumeError::NameTooLong.into());
-            }
-            if puts.len() >= 2 * MOVED_LIMIT {
-                return Err(VolumeError::NeedsCopy.into());
-            }
-            from = after(&found.0);
-            puts.extend([removal(&found), Put { key, shown: None, draft: Some(found.1) }]);
+    /// The puts that rename a file. An unfinished one takes its previous version along, or else the one that it replaces.
+    fn file_move(&self, (source, mut draft): Found, target: Bytes, replaced: Option<&Found>) -> Vec<Put> {
+        let removal = Put::of(source.clone(), Some(draft.version), None);
+        Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+        let mut put = Put::of(target, replaced.map(|(_, old)| old.version), Some(draft));
+        if let Some(change) = self.changes().get(&source).filter(|change| change.unfinished.is_some()) {
+            let staged = self.changes().get(&put.key).map(|change| change.draft.clone());
+            let of_target = staged.unwrap_or_else(|| replaced.map(|(_, old)| old.clone()));
+            put.unfinished = std::mem::replace(&mut put.draft, change.draft.clone().or(of_target));
         }
-        Ok(puts)
+        vec![removal, put]
     }
 
     /// Finds a name for an open file that another device has changed or removed, because a program writes to it.
@@ -181,7 +200,7 @@ impl View {
             key = copy_name(&path, &draft.origin.entry, &ours, number);
         }
         Arc::make_mut(&mut draft).id = 0;
-        self.stage(vec![Put { key: key.clone(), shown: None, draft: Some(draft) }], [])?;
+        self.stage(vec![Put::of(key.clone(), None, Some(draft))], [])?;
         self.inodes.rename(ino, parent, path::name(&key));
         self.conflicts.extend((key != path).then(|| Conflict { path, copy: key.clone() }));
         Ok(key)

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
 use crate::session::error::unless_lost;
-use crate::session::{Reader, Session, SessionError, State};
+use crate::session::{Reader, Session, SessionError, State, UnpublishedUpload};
 use crate::vault::content::{Piece, Pieces, References};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::tree::{Part, Root, Walk};
@@ -113,6 +113,9 @@ pub(in crate::session) async fn find_chunks(
     let (reader, missing) = (&session.reader(state), sought.clone());
     let found = Found { sweep: state.sweep, sought, by_id: HashMap::new() };
     let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
+    for record in UnpublishedUpload::all(session, state).await? {
+        search.note(outermost(&record.entry));
+    }
     // The old lists of a file that is found whole are of no use, and may take long to fail.
     search.tree(&state.root).await?;
     for entry in entries {

@@ -1,0 +1,115 @@
+//! Unpublished uploads: the data of files that a mount is still writing.
+//!
+//! Such a file is uploaded early, but others must not see it yet. Its record lies in the tree of snapshots, where no
+//! reader lists it and every prune keeps its chunks. Layout: FORMAT.md, "Unpublished uploads".
+
+use bytes::Bytes;
+
+use super::writer::Writer;
+use crate::session::{Session, SessionError, State};
+use crate::vault::entry::Entry;
+use crate::vault::merge::{Side, UNKNOWN_WRITER, copy_name};
+use crate::vault::path::{self, PATH_LIMIT};
+use crate::vault::tree::{self, Change, Root, Scan};
+use crate::vault::{NodeStore, VaultError};
+
+const FOLDER: &str = "unpublished/";
+
+/// Bytes of a record's key before the file's path: the folder, two numbers of 16 digits and their separators.
+const HEAD_LEN: usize = FOLDER.len() + 2 * 17;
+
+/// After this time without a write, a prune assumes that the mount's computer is gone.
+const ABANDONED_AFTER_MS: u64 = 30 * 86_400_000;
+
+/// The part of an open file that is on the nodes.
+pub(crate) struct UnpublishedUpload {
+    /// Its key in the tree of snapshots.
+    pub(crate) key: Bytes,
+    pub(crate) entry: Entry,
+}
+
+impl UnpublishedUpload {
+    /// A record for the file at `path`. The `version` tells apart the contents that several mounts have there.
+    pub(crate) fn new(path: &[u8], entry: Entry, version: u64, now_ms: u64) -> Self {
+        let mut key = [format!("{FOLDER}{now_ms:016x}-{version:016x}/").as_bytes(), path].concat();
+        key.truncate(PATH_LIMIT);
+        Self { key: key.into(), entry }
+    }
+
+    /// The file's key among the live files. The end of a very long one is missing.
+    pub(crate) fn path(&self) -> &[u8] {
+        self.key.get(HEAD_LEN..).unwrap_or_default()
+    }
+
+    fn uploaded_ms(&self) -> Option<u64> {
+        u64::from_str_radix(str::from_utf8(self.key.get(FOLDER.len()..FOLDER.len() + 16)?).ok()?, 16).ok()
+    }
+
+    /// The readable records of a state.
+    pub(crate) async fn all(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
+        Ok(Self::in_tree(session, &session.reader(state), &state.snapshots).await?)
+    }
+
+    /// The entry of the record with this key.
+    pub(crate) async fn get(session: &Session, state: &State, key: &[u8]) -> Result<Option<Entry>, SessionError> {
+        Ok(tree::get(&session.reader(state), &session.inner.keys, &state.snapshots, key).await?)
+    }
+
+    async fn in_tree(session: &Session, store: &impl NodeStore, root: &Root) -> Result<Vec<Self>, VaultError> {
+        let mut scan = Scan::new(&session.inner.keys, root, FOLDER.into());
+        let mut records = Vec::new();
+        loop {
+            match scan.next(store).await {
+                Ok(Some((key, entry))) => records.push(Self { key, entry }),
+                Ok(None) => return Ok(records),
+                // A prune meets the same loss, and goes on only if that is accepted.
+                Err(error) => _ = scan.skip().ok_or(error)?,
+            }
+        }
+    }
+}
+
+impl Writer {
+    /// Adds and removes records of unpublished uploads.
+    pub(crate) async fn change_unpublished(
+        &mut self,
+        added: Vec<UnpublishedUpload>,
+        removed: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(), SessionError> {
+        let mut changes: Vec<Change> = added.into_iter().map(|record| (record.key, Some(record.entry))).collect();
+        changes.extend(removed.into_iter().map(|key| (key, None)));
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.change_snapshots(changes).await
+    }
+
+    /// Turns abandoned uploads into conflict copies. They would otherwise take space where nobody can see them, and
+    /// deleting them would destroy the beginning of a file whose computer may still return.
+    pub(in crate::session) async fn publish_abandoned_uploads(&mut self) -> Result<(), SessionError> {
+        let now_ms = self.session.now_ms();
+        let mut records = UnpublishedUpload::in_tree(&self.session, &self.upload, &self.joined.snapshots).await?;
+        records.retain(|record| record.uploaded_ms().is_some_and(|ms| now_ms.saturating_sub(ms) > ABANDONED_AFTER_MS));
+        for record in &records {
+            self.put_conflict_copy(record, now_ms).await?;
+        }
+        self.change_unpublished(Vec::new(), records.into_iter().map(|record| record.key)).await?;
+        self.fold().await
+    }
+
+    async fn put_conflict_copy(&mut self, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
+        let side = Side { files: None, device: UNKNOWN_WRITER.into(), time_ms: now_ms };
+        let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());
+        for number in 1.. {
+            let copy = copy_name(original, &record.entry, &side, number);
+            match self.place_for(&copy).await {
+                Ok(None) => return self.put_entry(copy, record.entry.clone()).await,
+                Ok(Some(_)) => {}
+                // A file may have taken the place of its folder.
+                Err(SessionError::WrongKind { .. }) => original = path::name(original),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}

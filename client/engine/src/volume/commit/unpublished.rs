@@ -1,0 +1,79 @@
+//! Uploads the files that a commit must not publish yet: the unfinished ones, and the other members of their groups.
+//!
+//! Their data is then on the nodes, so a file may be larger than the staging, and publishing it later takes no time.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bytes::Bytes;
+
+use super::{Preparing, UploadError};
+use crate::file_group::FileGroup;
+use crate::session::UnpublishedUpload;
+use crate::volume::staging::{Draft, Version, unpublished_key};
+
+/// A draft whose contents are in an unpublished upload.
+pub(super) struct UploadedDraft {
+    pub(super) id: u64,
+    /// The key of the file that it began as. If it was renamed from there, that name stays until it is published.
+    pub(super) source: Bytes,
+    pub(super) record: Bytes,
+}
+
+impl Preparing<'_> {
+    /// The file groups that have an unfinished member. Any part of such a group would be a state that never existed.
+    pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
+        let unfinished = self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some());
+        let group_of = |(key, change): (&Bytes, &super::Change)| {
+            let group = FileGroup::of(key).filter(|group| self.groups.contains_key(group))?;
+            change.drafts().any(|draft| group.is_significant(key, draft.size)).then_some(group)
+        };
+        unfinished.filter_map(group_of).collect()
+    }
+
+    /// Uploads the data of all that stays staged after this commit, unless it has failed already.
+    pub(super) async fn upload_unpublished(&mut self) -> Result<(), UploadError> {
+        let frozen = self.frozen;
+        let mut added = Vec::new();
+        let mut still_needed = BTreeSet::new();
+        for (key, change) in &frozen.changes {
+            let held = change.draft.as_ref().filter(|_| self.commit.held.contains(key));
+            for draft in held.into_iter().chain(&change.unfinished) {
+                let is_due = draft.has_data() && !self.commit.stuck.contains(key);
+                let record = if is_due { self.upload_draft(key, draft).await? } else { None };
+                match record {
+                    Some(record) => added.push(record),
+                    None => _ = still_needed.insert(Version::of(&draft.origin.entry)),
+                }
+            }
+        }
+        let mut removed = Vec::new();
+        for (record, version) in frozen.unpublished() {
+            if still_needed.contains(&version) {
+                self.commit.unpublished.insert(record);
+            } else {
+                removed.push(record);
+            }
+        }
+        Ok(self.writer.change_unpublished(added, removed).await?)
+    }
+
+    /// `None` if its data stays in the staging.
+    async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
+        let previous = self.before.get(key).await.ok().flatten();
+        let entry = match self.entry(key, draft, previous.as_ref()).await {
+            Ok(Some(entry)) => draft.metadata.onto(entry),
+            Ok(None) => {
+                self.commit.stuck.insert(key.clone());
+                return Ok(None);
+            }
+            Err(error) => return self.note_failure(key, Some(draft), error).await.map(|()| None),
+        };
+        let version = Version::of(&entry);
+        let record = UnpublishedUpload::new(key, entry, version.number(), self.session.now_ms());
+        self.commit.news.push((unpublished_key(&record.key), version));
+        self.commit.unpublished.insert(record.key.clone());
+        let source = self.before.shown_key(&draft.origin.key);
+        self.commit.uploaded.push(UploadedDraft { id: draft.id, source, record: record.key.clone() });
+        Ok(Some(record))
+    }
+}

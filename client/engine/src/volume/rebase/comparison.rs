@@ -1,0 +1,193 @@
+//! Compares a mount's old base with the new one, in the file groups that it uses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::plan::RebasePlan;
+use crate::archive::databases::HEADER;
+use crate::file_group::FileGroup;
+use crate::session::{Reader, SessionError, State};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::merge::RenameSearch;
+use crate::vault::tree::GroupState;
+use crate::volume::Volume;
+use crate::volume::redirects::MovedTree;
+use crate::volume::staging::{Change, Draft, Origin, Put, Version};
+
+/// A state as the mount shows it below the staged changes.
+pub(super) struct ComparedBase<'a> {
+    pub(super) state: &'a State,
+    pub(super) tree: MovedTree,
+    /// The tree has the staged moves before this position of the journal.
+    pub(super) moved_until: u64,
+}
+
+impl ComparedBase<'_> {
+    /// The put that stages an entry of this base at a key, unchanged.
+    pub(super) fn pin(&self, key: Bytes, entry: Entry) -> Put {
+        let stored_key = self.tree.stored_key(&key).unwrap_or_default();
+        let draft = Draft::of(Origin { key: stored_key, sweep: self.state.sweep, entry });
+        Put::of(key, Some(draft.version), Some(Arc::new(draft)))
+    }
+}
+
+pub(super) struct Comparison<'a> {
+    pub(super) volume: &'a Volume,
+    pub(super) old: Option<ComparedBase<'a>>,
+    pub(super) new: ComparedBase<'a>,
+    pub(super) plan: RebasePlan,
+    /// Files that were edited here and that the new base lacks, each with the version before the edit.
+    pub(super) vanished: Vec<(Bytes, Version)>,
+}
+
+/// What this computer has done with a group that another writer has changed.
+struct GroupUsage {
+    is_edited: bool,
+    need: PinNeed,
+}
+
+enum PinNeed {
+    No,
+    Yes,
+    /// It is one open file. If that is a database, journals may follow.
+    IfDatabase,
+}
+
+impl Comparison<'_> {
+    /// The groups in which the bases differ; `None` if finding them takes more than `limit` steps, or fails.
+    pub(super) async fn differing_groups(&self, limit: usize) -> Option<BTreeSet<FileGroup>> {
+        let old = &self.old.as_ref()?.tree;
+        let mut differences = old.stored.differences(&self.new.tree.stored);
+        let mut groups = BTreeSet::new();
+        for _ in 0..limit {
+            let Some(difference) = differences.next().await.ok()? else { return Some(groups) };
+            groups.extend(
+                [old, &self.new.tree].iter().filter_map(|tree| FileGroup::of(&tree.shown_key(&difference.key))),
+            );
+        }
+        None
+    }
+
+    pub(super) async fn compare(&mut self, group: &FileGroup) -> Result<(), SessionError> {
+        let Some(old_base) = &self.old else {
+            self.assume_conflict(group).await;
+            return Ok(());
+        };
+        let old = old_base.tree.group_state(group).await?;
+        let new = self.new.tree.group_state(group).await?;
+        let usage = self.usage_of(&old, &new);
+        if usage.is_edited && new.is_empty() {
+            self.vanished.extend(old.significant().map(|(key, entry)| (key.clone(), Version::of(entry))));
+        }
+        let needs_pins = match usage.need {
+            PinNeed::No => false,
+            PinNeed::Yes => true,
+            PinNeed::IfDatabase => {
+                is_database(&old_base.tree.stored, &old).await || is_database(&self.new.tree.stored, &new).await
+            }
+        };
+        if needs_pins {
+            self.plan.pins.insert(group.clone(), pins(old_base, old, &new));
+        }
+        Ok(())
+    }
+
+    fn usage_of(&self, old: &GroupState, new: &GroupState) -> GroupUsage {
+        let group = &old.group;
+        let view = self.volume.view();
+        let is_open = view.is_open_group(group);
+        let version = |state: &GroupState, key: &Bytes| state.members.get(key).map_or(Version::ABSENT, Version::of);
+        let is_foreign =
+            |key: &Bytes| view.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)));
+        let is_changed_elsewhere = old.differing_keys(new, self.new.tree.stored.keys()).into_iter().any(is_foreign);
+        // A reader on another computer replaces or deletes an empty journal, which an open database still needs.
+        let has_lost_member = old.members.keys().any(|key| version(old, key) != version(new, key) && is_foreign(key));
+        if !(is_changed_elsewhere || is_open && has_lost_member) {
+            return GroupUsage { is_edited: false, need: PinNeed::No };
+        }
+        let changes = group.members_in(view.changes());
+        let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
+        let staged_root = view.changes().get(group.root()).and_then(Change::shown);
+        let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
+            || old.has_plausible_root()
+            || new.has_plausible_root();
+        let has_implying_name = changes.iter().any(|(key, _)| group.is_implied_by(key))
+            || old.has_implying_name()
+            || new.has_implying_name();
+        let need = if has_plausible_root && has_implying_name || view.retains(group) {
+            PinNeed::Yes
+        } else if has_plausible_root && is_open {
+            PinNeed::IfDatabase
+        } else {
+            PinNeed::No
+        };
+        GroupUsage { is_edited, need }
+    }
+
+    /// Whether the staged members look like a group. An ordinary file's step in the commit deals with its own errors.
+    pub(super) fn may_be_group(&self, group: &FileGroup) -> bool {
+        group.members_in(self.volume.view().changes()).iter().any(|(key, change)| {
+            group.is_implied_by(key) || change.drafts().any(|root| group.allows_root_size(root.size))
+        })
+    }
+
+    pub(super) async fn assume_conflict(&mut self, group: &FileGroup) {
+        let is_staged_group =
+            group.members_in(self.volume.view().changes()).iter().any(|(key, _)| group.is_implied_by(key));
+        let new = self.new.tree.group_state(group).await.ok();
+        if !is_staged_group && !new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new])) {
+            return;
+        }
+        self.plan.uncertain.insert(group.clone());
+        // The vault's journals may belong to another version than the database that was written here.
+        let is_written = |root: &Change| root.draft.is_some() && root.alters(group, group.root());
+        if let Some(new) = new
+            && self.volume.view().changes().get(group.root()).is_some_and(is_written)
+        {
+            let journals = group.companions().filter(|key| new.members.contains_key(key));
+            self.plan.pins.insert(group.clone(), journals.map(|key| Put::of(key, None, None)).collect());
+        }
+    }
+
+    /// An unreadable part of a tree only hides names from the search.
+    pub(super) async fn report_renames(&mut self) {
+        let Some(old) = &self.old else { return };
+        if self.vanished.is_empty() {
+            return;
+        }
+        let mut search = RenameSearch::new(std::mem::take(&mut self.vanished));
+        let mut differences = old.tree.stored.differences(&self.new.tree.stored);
+        loop {
+            match differences.next().await {
+                Ok(Some(difference)) => {
+                    if let (None, Some(added)) = (&difference.left, &difference.right)
+                        && added.kind != Kind::Dir
+                    {
+                        search.offer(&self.new.tree.shown_key(&difference.key), Version::of(added));
+                    }
+                }
+                Err(_) if differences.skip().is_some() => {}
+                Ok(None) | Err(_) => break,
+            }
+        }
+        for conflict in search.into_conflicts() {
+            self.volume.tell_conflict(conflict);
+        }
+    }
+}
+
+/// Whether a group's root begins like a SQLite database, or cannot be read.
+async fn is_database(reader: &Reader, state: &GroupState) -> bool {
+    let Some(root) = state.members.get(state.group.root()) else { return false };
+    !reader.open(root.clone()).read_at(0, HEADER.len()).await.is_ok_and(|start| start != HEADER)
+}
+
+/// The puts that keep a group as it is in the `old` state: its members, and the absence of those that are `new`.
+fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<Put> {
+    let added = new.members.keys().filter(|key| !old.members.contains_key(*key));
+    let mut pins = Vec::from_iter(added.map(|key| Put::of(key.clone(), None, None)));
+    pins.extend(old.members.into_iter().map(|(key, entry)| base.pin(key, entry)));
+    pins
+}

@@ -1,0 +1,92 @@
+//! Carries staged folder moves over to a new base.
+//!
+//! Another writer's work in a moved folder follows the move, with two exceptions that would lose data. The removal of
+//! the whole folder does not follow, because a move is a change. And nothing follows into a trash.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::comparison::{ComparedBase, Comparison};
+use crate::file_group::FileGroup;
+use crate::known_paths::is_in_trash;
+use crate::session::{SessionError, State, is_loss};
+use crate::vault::merge::Conflict;
+use crate::volume::Volume;
+use crate::volume::redirects::MovedTree;
+use crate::volume::staging::{FolderMove, Put};
+
+impl<'a> ComparedBase<'a> {
+    pub(super) fn new(volume: &Volume, state: &'a State) -> Self {
+        let moved_until = volume.view().staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(state));
+        Self { state, tree: MovedTree::new(volume.session.reader(state)), moved_until }
+    }
+
+    /// Applies the staged moves before a position of the journal.
+    pub(super) async fn apply_moves(&mut self, volume: &Volume, position: u64) -> Result<(), SessionError> {
+        let moves = volume.moves_between(self.moved_until, position);
+        self.moved_until = self.moved_until.max(position);
+        if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
+    }
+}
+
+impl Volume {
+    fn moves_between(&self, start: u64, end: u64) -> Vec<FolderMove> {
+        let view = self.view();
+        let moves = view.staging.iter().flat_map(|staging| staging.moves_since(start));
+        moves.take_while(|step| step.position < end).cloned().collect()
+    }
+}
+
+impl Comparison<'_> {
+    /// Keeps the contents of the moved folders that another writer has removed or renamed.
+    pub(super) async fn rescue_removed_folders(&mut self) -> Result<(), SessionError> {
+        let Some(old) = &self.old else { return Ok(()) };
+        let first = self.volume.view().staging.as_ref().map_or(0, |it| it.first_move_missing_in(self.new.state));
+        let mut targets = BTreeSet::new();
+        for step in self.volume.moves_between(first, self.plan.position) {
+            step.rekey_set(&mut targets);
+            targets.insert(step.target);
+        }
+        for target in self.new.tree.moved_folders().values() {
+            targets.remove(target);
+        }
+        for target in old.tree.moved_folders().values().filter(|target| targets.contains(*target)) {
+            let mut scan = old.tree.scan(target);
+            loop {
+                match scan.next().await {
+                    Ok(Some(found)) => self.plan.rescued.push(old.pin(found.key, found.entry)),
+                    Ok(None) => break,
+                    Err(error) if is_loss(&error) && scan.skip() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps what another writer has changed in a trashed folder under its old name, and reports that.
+    pub(super) async fn rescue_from_trash(&mut self) -> Result<(), SessionError> {
+        let new = &self.new.tree;
+        let Some(old) = &self.old else { return Ok(()) };
+        let is_trashed = |source: &Bytes, target: &Bytes| is_in_trash(target) && !is_in_trash(source);
+        if !new.moved_folders().iter().any(|(source, target)| is_trashed(source, target)) {
+            return Ok(());
+        }
+        let mut groups = BTreeSet::new();
+        let mut differences = old.tree.stored.differences(&new.stored);
+        while let Some(difference) = differences.next().await? {
+            if difference.right.is_some() && is_trashed(&difference.key, &new.shown_key(&difference.key)) {
+                groups.extend(FileGroup::of(&difference.key));
+            }
+        }
+        for group in groups {
+            for (key, entry) in new.stored.group_state(&group).await?.members {
+                let pin = self.new.pin(new.shown_key(&key), entry);
+                self.plan.rescued.push(Put::of(key, None, pin.draft));
+            }
+            self.volume.tell_conflict(Conflict { path: new.shown_key(group.root()), copy: group.root().clone() });
+        }
+        Ok(())
+    }
+}

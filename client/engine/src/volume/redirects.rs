@@ -1,0 +1,296 @@
+//! Shows a stored tree as if the staged [folder moves](FolderMove) had been applied to it.
+//!
+//! The vault is keyed by path, so committing a move rewrites every entry in the folder. Until then, a *redirect* says
+//! where a folder's entries are stored. Every stored entry is shown at exactly one key, and the staged changes lie on
+//! top of that. So another writer's work in a moved folder follows the move.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use bytes::Bytes;
+
+use super::staging::FolderMove;
+use crate::file_group::FileGroup;
+use crate::session::{Reader, Scan, Session, SessionError, is_loss};
+use crate::vault::entry::Entry;
+use crate::vault::path;
+use crate::vault::tree::{Absent, Detail, GroupState, Loaded};
+
+/// For each folder that a move has changed, the folder in which its entries are stored. `None` if it has been vacated.
+#[derive(Default)]
+pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
+
+/// A range of shown keys that one redirect covers.
+pub(super) struct Region {
+    /// The folder that all its keys are in.
+    folder: Bytes,
+    /// Where that folder is stored.
+    source: Option<Bytes>,
+    start: Bytes,
+    /// The first key after it.
+    pub(super) end: Option<Bytes>,
+}
+
+impl Region {
+    /// Where its first key is stored.
+    pub(super) fn stored_start(&self) -> Option<Bytes> {
+        Some(replace_prefix(&self.start, self.folder.len(), self.source.as_ref()?))
+    }
+
+    /// Where a stored key at or after [`Region::stored_start`] is shown; `None` if it lies beyond the region.
+    pub(super) fn shown_key(&self, stored: &Bytes) -> Option<Bytes> {
+        let source = self.source.as_ref()?;
+        let shown = stored.starts_with(source).then(|| replace_prefix(stored, source.len(), &self.folder))?;
+        self.end.as_ref().is_none_or(|end| shown < *end).then_some(shown)
+    }
+}
+
+fn replace_prefix(key: &Bytes, len: usize, prefix: &[u8]) -> Bytes {
+    if key[..len] == *prefix { key.clone() } else { [prefix, &key[len..]].concat().into() }
+}
+
+/// The innermost folder above a key that a map has.
+fn innermost<'m, V>(map: &'m BTreeMap<Bytes, V>, key: &[u8]) -> Option<(&'m Bytes, &'m V)> {
+    if map.is_empty() {
+        return None;
+    }
+    (0..key.len()).rev().filter(|at| key[*at] == b'/').find_map(|slash| map.get_key_value(&key[..=slash]))
+}
+
+/// What a tree has at or after a stored key.
+pub(super) enum Probe {
+    Key(Bytes),
+    End,
+    /// The tree node there is lost.
+    Lost,
+}
+
+impl Redirects {
+    /// Where the entry for a shown key would be stored; `None` in a vacated folder.
+    pub(super) fn stored_key(&self, shown: &Bytes) -> Option<Bytes> {
+        match innermost(&self.0, shown) {
+            Some((folder, source)) => Some(replace_prefix(shown, folder.len(), source.as_ref()?)),
+            None => Some(shown.clone()),
+        }
+    }
+
+    /// The region that begins at a shown key, and goes no further than the end of a folder above that key.
+    pub(super) fn region(&self, within: &Bytes, start: Bytes) -> Region {
+        let redirected = innermost(&self.0, &start).map(|(folder, _)| folder);
+        let folder = redirected.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
+        let next_redirect = self.0.range::<[u8], _>((Excluded(&start[..]), Unbounded)).next();
+        let end = next_redirect.map(|(key, _)| key.clone()).into_iter().chain(path::after_prefix(&folder)).min();
+        Region { source: self.stored_key(&folder), folder, start, end }
+    }
+
+    /// The regions that make up a folder, in order.
+    fn regions(&self, folder: &Bytes) -> impl Iterator<Item = Region> {
+        std::iter::successors(Some(self.region(folder, folder.clone())), move |region| {
+            region.end.clone().filter(|end| end.starts_with(folder)).map(|end| self.region(folder, end))
+        })
+    }
+
+    /// Whether any entry is shown in a folder. `None` if only a lost tree node could have one.
+    pub(super) fn has_entries<E>(
+        &self,
+        folder: &Bytes,
+        probe: &mut impl FnMut(&[u8]) -> Result<Probe, E>,
+    ) -> Result<Option<bool>, E> {
+        let mut answer = Some(false);
+        for region in self.regions(folder) {
+            let Some(start) = region.stored_start() else { continue };
+            match probe(&start)? {
+                Probe::Key(first) if region.shown_key(&first).is_some() => return Ok(Some(true)),
+                Probe::Lost => answer = None,
+                Probe::Key(_) | Probe::End => {}
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Applies a move to the tree that `probe` searches. After an error, nothing has changed.
+    ///
+    /// A folder that another writer has put at the target becomes a conflict copy. If the source is gone, that writer
+    /// has probably made the same move, so nothing happens.
+    pub(super) fn apply<E>(
+        &mut self,
+        step: &FolderMove,
+        probe: &mut impl FnMut(&[u8]) -> Result<Probe, E>,
+    ) -> Result<(), E> {
+        if !step.moves_stored || self.has_entries(&step.source, probe)? == Some(false) {
+            return Ok(());
+        }
+        let mut free = step.target.clone();
+        let mut number = 0;
+        while self.has_entries(&free, probe)? == Some(true) {
+            number += 1;
+            free = step.conflict_name(number);
+        }
+        if free != step.target {
+            self.shift(&FolderMove { source: step.target.clone(), target: free, ..step.clone() });
+        }
+        self.shift(step);
+        Ok(())
+    }
+
+    /// Moves a folder to a place that has no entries.
+    fn shift(&mut self, step: &FolderMove) {
+        let stored = self.stored_key(&step.source);
+        self.0.extract_if(path::range_of(&step.target), |_, _| true).for_each(drop);
+        step.rekey(&mut self.0);
+        self.0.insert(step.target.clone(), stored);
+        self.0.insert(step.source.clone(), None);
+    }
+}
+
+/// A state's files with the staged moves applied, for jobs that can wait for the network.
+pub(super) struct MovedTree {
+    /// The files as they are stored.
+    pub(super) stored: Reader,
+    redirects: Redirects,
+    /// The inverse of the redirects: where each stored folder that has moved is shown.
+    targets: BTreeMap<Bytes, Bytes>,
+}
+
+impl MovedTree {
+    pub(super) fn new(stored: Reader) -> Self {
+        Self { stored, redirects: Redirects::default(), targets: BTreeMap::new() }
+    }
+
+    /// Applies further moves.
+    pub(super) async fn apply(&mut self, session: &Session, moves: &[FolderMove]) -> Result<(), SessionError> {
+        for step in moves {
+            let mut loaded = Loaded::default();
+            let mut lost: Vec<Absent> = Vec::new();
+            while let Err(node) = self.redirects.apply(step, &mut |key| probe(&self.stored, &mut loaded, &lost, key)) {
+                match self.stored.load_node(&mut loaded, &node).await {
+                    Err(error) if is_loss(&error) && session.cluster().silent().is_empty() => lost.push(*node),
+                    loaded => loaded?,
+                }
+            }
+        }
+        let moved = self.redirects.0.iter().filter_map(|(target, source)| Some((source.clone()?, target.clone())));
+        self.targets = moved.collect();
+        Ok(())
+    }
+
+    /// Each stored folder that has moved, with the key at which it is shown.
+    pub(super) fn moved_folders(&self) -> &BTreeMap<Bytes, Bytes> {
+        &self.targets
+    }
+
+    /// See [`Redirects::stored_key`].
+    pub(super) fn stored_key(&self, shown: &Bytes) -> Option<Bytes> {
+        self.redirects.stored_key(shown)
+    }
+
+    /// Where the entry with a stored key is shown.
+    pub(super) fn shown_key(&self, stored: &Bytes) -> Bytes {
+        let moved = innermost(&self.targets, stored);
+        moved.map_or_else(|| stored.clone(), |(source, target)| replace_prefix(stored, source.len(), target))
+    }
+
+    pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+        match self.stored_key(key) {
+            Some(stored) => self.stored.get(&stored).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Whether a file or a folder has this name.
+    pub(super) async fn has_name(&self, key: &Bytes) -> Result<bool, SessionError> {
+        if !key.ends_with(b"/") && self.get(key).await?.is_some() {
+            return Ok(true);
+        }
+        let folder = if key.ends_with(b"/") { key.clone() } else { path::dir_of(key) };
+        Ok(self.scan(&folder).next().await?.is_some())
+    }
+
+    /// Whether a copy of a file group can take this name.
+    pub(super) async fn is_free(&self, key: &Bytes) -> Result<bool, SessionError> {
+        let name = key.slice(..key.len() - usize::from(key.ends_with(b"/")));
+        for companion in FileGroup::Database(name.clone()).companions() {
+            if self.get(&companion).await?.is_some() {
+                return Ok(false);
+            }
+        }
+        Ok(!self.has_name(&name).await?)
+    }
+
+    /// A folder's own entry and all below it.
+    pub(super) fn scan(&self, folder: &Bytes) -> MovedScan<'_> {
+        MovedScan { stored: &self.stored, regions: self.redirects.regions(folder).collect(), scan: None }
+    }
+
+    /// The entries that are not shown where they are stored.
+    pub(super) fn scan_moved(&self) -> MovedScan<'_> {
+        let mut scan = self.scan(&Bytes::new());
+        scan.regions.retain(|region| region.source.as_ref() != Some(&region.folder));
+        scan
+    }
+
+    pub(super) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
+        let mut members = BTreeMap::new();
+        if matches!(group, FileGroup::Repository(_)) {
+            let mut scan = self.scan(group.root());
+            while let Some(MovedEntry { key, entry, .. }) = scan.next().await? {
+                members.insert(key, entry);
+            }
+        } else {
+            for key in group.companions().chain([group.root().clone()]) {
+                members.extend(self.get(&key).await?.map(|entry| (key, entry)));
+            }
+        }
+        Ok(GroupState { group: group.clone(), members })
+    }
+}
+
+fn probe(reader: &Reader, loaded: &mut Loaded, lost: &[Absent], key: &[u8]) -> Result<Probe, Box<Absent>> {
+    match reader.seek(loaded, &reader.root, key, Detail::Kind) {
+        Ok(found) => Ok(found.map_or(Probe::End, |(key, _)| Probe::Key(key))),
+        Err(node) if lost.contains(&node) => Ok(Probe::Lost),
+        Err(node) => Err(node),
+    }
+}
+
+/// An entry of a [`MovedTree`].
+pub(super) struct MovedEntry {
+    pub(super) key: Bytes,
+    pub(super) stored_key: Bytes,
+    pub(super) entry: Entry,
+}
+
+/// Entries of a [`MovedTree`], in the order of their shown keys.
+pub(super) struct MovedScan<'t> {
+    stored: &'t Reader,
+    regions: VecDeque<Region>,
+    /// The scan of the first region.
+    scan: Option<Scan<'t>>,
+}
+
+impl MovedScan<'_> {
+    pub(super) async fn next(&mut self) -> Result<Option<MovedEntry>, SessionError> {
+        while let Some(region) = self.regions.front() {
+            if let (Some(source), Some(start)) = (&region.source, region.stored_start()) {
+                let scan = self.scan.get_or_insert_with(|| {
+                    let mut scan = self.stored.scan(source.clone());
+                    scan.seek(start);
+                    scan
+                });
+                if let Some((stored_key, entry)) = scan.next().await?
+                    && let Some(key) = region.shown_key(&stored_key)
+                {
+                    return Ok(Some(MovedEntry { key, stored_key, entry }));
+                }
+            }
+            self.regions.pop_front();
+            self.scan = None;
+        }
+        Ok(None)
+    }
+
+    /// After an error, skips the unreadable part. Returns whether there was one.
+    pub(super) fn skip(&mut self) -> bool {
+        self.scan.as_mut().and_then(Scan::skip).is_some()
+    }
+}

@@ -1,0 +1,92 @@
+//! What the staging's commits have sent, as long as their outcome is not recorded.
+//!
+//! After a crash or a timeout, the vault may or may not have those versions. They must not count as another device's.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use bytes::Bytes;
+
+use super::{Change, Frozen, SENT, Staging, Version, format};
+use crate::session::home::is_full;
+
+/// The versions by key, each with the journal's position that it shows.
+pub(super) type Sent = BTreeMap<Bytes, Vec<(Version, u64)>>;
+
+/// Comes before the key of an unpublished upload in [`Sent`]. No file's key begins with it.
+const UNPUBLISHED: &[u8] = b"\0";
+
+/// The key in [`Sent`] of an unpublished upload. It stays there until a commit has removed that record.
+pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
+    [UNPUBLISHED, record].concat().into()
+}
+
+pub(super) fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
+    sent.get(key)?.iter().find(|(other, _)| *other == version).map(|(_, position)| *position)
+}
+
+pub(super) fn note(sent: &mut Sent, key: Bytes, version: Version, position: u64) {
+    if position_of(sent, &key, version).is_none() {
+        sent.entry(key).or_default().push((version, position));
+    }
+}
+
+impl Frozen {
+    /// Whether an earlier attempt of this staging put this version there.
+    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
+        position_of(&self.sent, key, version).is_some()
+    }
+
+    /// Whether that attempt already had all of this change's content.
+    pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &Change, version: Version) -> bool {
+        position_of(&self.sent, key, version).is_some_and(|frozen| change.made < frozen)
+    }
+
+    /// The keys of the unpublished uploads that this staging has made, each with its version.
+    pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, Version)> {
+        let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED));
+        records.filter_map(|(key, versions)| Some((key.slice(UNPUBLISHED.len()..), versions.first()?.0)))
+    }
+}
+
+impl Staging {
+    /// Whether a commit of this staging, whose outcome is not recorded yet, has put this version there.
+    pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
+        position_of(&self.sent, key, version).is_some()
+    }
+
+    /// A job that records the versions about to be committed.
+    ///
+    /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
+    pub(in crate::volume) fn announce(
+        &mut self,
+        frozen: &Frozen,
+        versions: Vec<(Bytes, Version)>,
+    ) -> impl FnOnce() -> io::Result<()> + use<> {
+        self.sent.clone_from(&frozen.sent);
+        for (key, version) in versions {
+            note(&mut self.sent, key, version, frozen.position);
+        }
+        let bytes = format::put_sent(frozen.position, &self.sent);
+        self.rekey_sent(frozen.position);
+        let disk = self.journal.disk.clone();
+        move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
+    }
+
+    /// Applies the moves since `position`, at which the keys were valid.
+    pub(super) fn rekey_sent(&mut self, position: u64) {
+        let mut sent = std::mem::take(&mut self.sent);
+        for step in self.moves_since(position) {
+            step.rekey(&mut sent);
+        }
+        self.sent = sent;
+    }
+
+    /// Forgets all but the versions of the `held` keys, and the unpublished uploads that the vault still has.
+    pub(super) fn settle_sent(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
+        self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED) {
+            Some(record) => unpublished.contains(record),
+            None => held.contains(key),
+        });
+    }
+}

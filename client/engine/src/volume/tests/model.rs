@@ -1,0 +1,253 @@
+//! Random operations on a volume during its uploads, with kills, against a model of what it shows and publishes.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use futures_util::future::maybe_done;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::vault::merge::original_of;
+
+/// What other computers see of a file.
+#[derive(Clone, Default)]
+enum Published {
+    #[default]
+    Current,
+    /// The file is unfinished, and had these contents before.
+    Previous(Option<Vec<u8>>),
+}
+
+#[derive(Clone, Default)]
+struct ModelFile {
+    bytes: Vec<u8>,
+    published: Published,
+    /// Its inode, while it is open for writing.
+    open: Option<u64>,
+}
+
+/// Files and folders by key.
+#[derive(Clone, Default)]
+struct Model(BTreeMap<String, ModelFile>);
+
+impl Model {
+    fn shown(&self) -> Files {
+        self.0.iter().map(|(key, file)| (key.clone(), file.bytes.clone())).collect()
+    }
+
+    fn published(&self) -> Files {
+        let published = |file: &ModelFile| match &file.published {
+            Published::Current => Some(file.bytes.clone()),
+            Published::Previous(bytes) => bytes.clone(),
+        };
+        self.0.iter().filter_map(|(key, file)| Some((key.clone(), published(file)?))).collect()
+    }
+
+    /// Closes all files as a kill does. Returns the contents of the conflict copies, by the paths of their originals.
+    fn kill(&mut self) -> Files {
+        let mut copies = Files::new();
+        for (key, file) in &mut self.0 {
+            file.open = None;
+            if let Published::Previous(Some(previous)) = std::mem::take(&mut file.published)
+                && !previous.is_empty()
+            {
+                copies.insert(key.clone(), std::mem::replace(&mut file.bytes, previous));
+            }
+        }
+        copies
+    }
+
+    fn random_path(&self, rng: &mut StdRng) -> String {
+        let folders = self.0.keys().filter(|key| key.ends_with('/')).map(String::as_str);
+        format!("{}{}", folders.chain([""]).choose(rng).unwrap(), rng.random_range('a'..'d'))
+    }
+
+    fn is_empty_or_absent(&self, folder: &str) -> bool {
+        !self.0.keys().any(|key| key.starts_with(folder) && key != folder)
+    }
+
+    async fn step(&mut self, mount: &Volume, rng: &mut StdRng) {
+        let path = self.random_path(rng);
+        let folder = format!("{path}/");
+        let (parent, name) = mount.place(&path).await;
+        let choice = rng.random_range(0..10);
+        if self.0.contains_key(&folder) {
+            if choice < 7 {
+                self.move_folder(mount, &path, &self.random_path(rng)).await;
+            } else if self.is_empty_or_absent(&folder) {
+                mount.with(|view| view.remove(parent, name.as_bytes(), true)).await.unwrap();
+                self.0.remove(&folder);
+            }
+        } else if !self.0.contains_key(&path) {
+            if choice < 4 {
+                mount.with(|view| view.create(&new(parent, name, Kind::Dir))).await.unwrap();
+                self.0.insert(folder, ModelFile::default());
+            } else {
+                let open = Some(mount.create(&path).await);
+                self.0.insert(path, ModelFile { bytes: Vec::new(), published: Published::Previous(None), open });
+            }
+        } else if choice == 0 {
+            mount.with(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
+            self.0.remove(&path);
+        } else if choice == 1 {
+            self.move_file(mount, &path, &self.random_path(rng)).await;
+        } else {
+            self.0.get_mut(&path).unwrap().change(mount, &path, rng).await;
+        }
+    }
+
+    async fn move_folder(&mut self, mount: &Volume, from: &str, to: &str) {
+        let source = format!("{from}/");
+        let target = format!("{to}/");
+        if target.starts_with(&source) || self.0.contains_key(to) || !self.is_empty_or_absent(&target) {
+            return;
+        }
+        mount.rename(from, to).await;
+        let moved = Vec::from_iter(self.0.extract_if(.., |key, _| key.starts_with(&source)));
+        self.0.extend(moved.into_iter().map(|(key, file)| (key.replacen(&source, &target, 1), file)));
+    }
+
+    async fn move_file(&mut self, mount: &Volume, from: &str, to: &str) {
+        if self.0.contains_key(&format!("{to}/")) {
+            return;
+        }
+        mount.rename(from, to).await;
+        let replaced = if from == to { None } else { self.published().remove(to) };
+        let mut file = self.0.remove(from).unwrap();
+        if let Published::Previous(previous @ None) = &mut file.published {
+            *previous = replaced;
+        }
+        self.0.insert(to.into(), file);
+    }
+}
+
+impl ModelFile {
+    async fn change(&mut self, mount: &Volume, path: &str, rng: &mut StdRng) {
+        let ino = match self.open {
+            Some(ino) => ino,
+            None => *self.open.insert(mount.file(path).await),
+        };
+        assert!(mount.read(ino, None, 0..u64::MAX).await.unwrap() == self.bytes, "{path}");
+        let [at, len] = [(); 2].map(|()| rng.random_range(1..600_000) >> (5 * rng.random_range(0..3)));
+        match rng.random_range(0..10) {
+            0 | 1 => {
+                mount.close(ino, 0, Access::Writes);
+                self.open = None;
+                self.published = Published::Current;
+            }
+            2 => {
+                mount.fsync(ino).await.unwrap();
+                self.published = Published::Current;
+            }
+            choice @ (3 | 4) => {
+                let size = if choice == 3 { 0 } else { at };
+                mount.truncate(ino, size as u64).await;
+                if matches!(self.published, Published::Current) && (size < self.bytes.len() || size == 0) {
+                    self.published = Published::Previous(Some(self.bytes.clone()));
+                }
+                self.bytes.resize(size, 0);
+            }
+            _ => {
+                let bytes = noise(rng.random(), len);
+                mount.with(|view| view.write(ino, at as u64, &bytes)).await.unwrap();
+                self.bytes.resize(self.bytes.len().max(at + len), 0);
+                self.bytes[at..at + len].copy_from_slice(&bytes);
+            }
+        }
+    }
+}
+
+/// Removes the conflict copies from the mount, and returns their contents by the paths of their originals.
+async fn take_conflict_copies(mount: &Volume) -> Files {
+    let mut copies = Files::new();
+    for (key, bytes) in mount.shown().await {
+        if let Some(original) = original_of(key.as_bytes()) {
+            let (parent, name) = mount.place(&key).await;
+            mount.with(|view| view.remove(parent, name.as_bytes(), false)).await.unwrap();
+            copies.insert(String::from_utf8_lossy(&original).into(), bytes);
+        }
+    }
+    copies
+}
+
+fn sizes(files: &Files) -> Vec<(&String, usize)> {
+    files.iter().map(|(key, bytes)| (key, bytes.len())).collect()
+}
+
+#[track_caller]
+fn assert_same(found: &Files, expected: &Files) {
+    assert!(found == expected, "found {:?}, expected {:?}", sizes(found), sizes(expected));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_publish_no_unfinished_file() {
+    let seed = std::env::var("POTLUCK_SIM_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("seed {seed}");
+    let setup = Setup::new().await;
+    let rng = &mut StdRng::seed_from_u64(seed);
+    let mut model = Model::default();
+    let mut folder = tempfile::tempdir().unwrap();
+    let mut mount = volume(&setup.device, folder.path()).await;
+    for _ in 0..20 {
+        for _ in 0..rng.random_range(1..12) {
+            model.step(&mount, rng).await;
+        }
+        let mut moments = vec![model.published()];
+        let mut image = None;
+        {
+            let sent = || std::fs::read(folder.path().join("sent")).ok();
+            let earlier = sent();
+            let mut flush = pin!(maybe_done(mount.flush()));
+            loop {
+                let mut polls = 0..rng.random_range(1..12);
+                let some = poll_fn(|context| match polls.next() {
+                    Some(_) => flush.as_mut().poll(context).map(Some),
+                    None => Poll::Ready(None),
+                });
+                if some.await.is_some() {
+                    break flush.take_output().unwrap().unwrap();
+                }
+                // A read may wait for a chunk that the upload has begun to fetch.
+                let helping = async {
+                    tokio::time::sleep(Duration::from_secs(3)).await;
+                    flush.as_mut().await;
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    biased;
+                    () = model.step(&mount, rng) => {}
+                    () = helping => {}
+                }
+                moments.push(model.published());
+                // What a kill would leave once the commit is being sent. This upload goes on, so the nodes get it.
+                if let Ok(_no_job) = mount.recording.try_lock()
+                    && sent().is_some_and(|sent| Some(sent) != earlier)
+                    && mount.view().staging.as_ref().unwrap().has_announced_moves()
+                {
+                    let copy = tempfile::tempdir().unwrap();
+                    for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {
+                        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+                    }
+                    image = Some((copy, model.clone()));
+                }
+            }
+        }
+        let published = stored(&setup.device).await;
+        assert!(moments.contains(&published), "{:?} is no moment since {:?}", sizes(&published), sizes(&moments[0]));
+        if let Some(killed) = image.filter(|_| rng.random()) {
+            (folder, model) = killed;
+            mount = volume(&setup.device, folder.path()).await;
+            assert_same(&take_conflict_copies(&mount).await, &model.kill());
+        }
+        assert_same(&mount.shown().await, &model.shown());
+    }
+    mount.close_all();
+    mount.flush().await.unwrap();
+    assert_same(&stored(&setup.device).await, &model.shown());
+    assert_eq!(mount.waiting().changes, 0);
+    let state = setup.device.state().await.unwrap();
+    assert!(UnpublishedUpload::all(&setup.device, &state).await.unwrap().is_empty());
+}

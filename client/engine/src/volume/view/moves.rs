@@ -1,0 +1,148 @@
+//! Renames folders, and finds stored entries at the keys to which staged renames have moved them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::base::{SNAPSHOTS, Stop, after};
+use super::{Found, View};
+use crate::vault::path::{self, PATH_LIMIT};
+use crate::vault::tree::Detail;
+use crate::volume::VolumeError;
+use crate::volume::redirects::{Probe, Redirects};
+use crate::volume::staging::{FolderMove, Origin, Put};
+
+/// Most entries of a folder whose new paths a rename checks, so that its cost does not depend on the folder's size.
+/// The commit finds a place for any other path that has become too long.
+const CHECKED_ENTRIES: usize = 64;
+
+/// What the base has from a key on.
+#[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
+pub(super) enum Stored {
+    /// The first entry, and the key at which it is shown.
+    At(Bytes, Origin),
+    /// Nothing before this key.
+    NothingBefore(Bytes),
+    Nothing,
+}
+
+/// The staged moves as they apply to one base.
+#[derive(Default)]
+pub(super) struct AppliedMoves {
+    redirects: Redirects,
+    /// The base has the moves before this position of the journal already.
+    pub(super) first: u64,
+    /// How many of the later ones are in the redirects.
+    count: usize,
+}
+
+impl AppliedMoves {
+    pub(super) fn starting_at(first: u64) -> Self {
+        Self { first, ..Self::default() }
+    }
+}
+
+fn probe(found: Result<Option<Origin>, Stop>) -> Result<Probe, Stop> {
+    match found {
+        Ok(found) => Ok(found.map_or(Probe::End, |origin| Probe::Key(origin.key))),
+        Err(Stop::Lost(_)) => Ok(Probe::Lost),
+        Err(stop) => Err(stop),
+    }
+}
+
+impl View {
+    /// Brings the redirects up to date. A stop keeps the progress.
+    fn apply_moves(&mut self) -> Result<(), Stop> {
+        let Some(staging) = &self.staging else { return Ok(()) };
+        for step in &staging.moves_since(self.moves.first)[self.moves.count..] {
+            self.moves.redirects.apply(step, &mut |key| probe(self.base.seek(&mut self.nodes, key, Detail::Kind)))?;
+            self.moves.count += 1;
+        }
+        Ok(())
+    }
+
+    /// The base's entry that is shown at exactly this key.
+    pub(super) fn stored_at(&mut self, key: &Bytes) -> Result<Option<Origin>, Stop> {
+        self.apply_moves()?;
+        self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.stored(&stored))
+    }
+
+    pub(super) fn seek_stored(&mut self, from: &Bytes, detail: Detail) -> Result<Stored, Stop> {
+        self.apply_moves()?;
+        let unmoved = Redirects::default();
+        let redirects = if from.starts_with(SNAPSHOTS) { &unmoved } else { &self.moves.redirects };
+        let region = redirects.region(&Bytes::new(), from.clone());
+        let found = match region.stored_start().map(|start| self.base.seek(&mut self.nodes, &start, detail)) {
+            Some(Err(Stop::Lost(next))) => {
+                return Err(Stop::Lost(next.and_then(|next| region.shown_key(&next)).or(region.end)));
+            }
+            found => found.transpose()?.flatten(),
+        };
+        Ok(match found.and_then(|origin| Some((region.shown_key(&origin.key)?, origin))) {
+            Some((key, origin)) => Stored::At(key, origin),
+            None => region.end.map_or(Stored::Nothing, Stored::NothingBefore),
+        })
+    }
+
+    /// Stages the move of a folder to a `target` that is absent, or that is the empty folder `replaced`.
+    pub(super) fn move_folder(
+        &mut self,
+        (source, mut draft): Found,
+        target: Bytes,
+        replaced: Option<&Found>,
+        mut puts: Vec<Put>,
+    ) -> Result<(), Stop> {
+        self.check_path_lengths(&source, &target)?;
+        self.stage_retained_in(&source)?;
+        let step = self.folder_move(source.clone(), target.clone())?;
+        let mut moves = Vec::new();
+        puts.extend(replaced.map(|(key, old)| Put::of(key.clone(), Some(old.version), None)));
+        // Staged removals at the target must not hide the entries that arrive there. They go to a conflict copy, which
+        // exists only if another writer has changed something in that folder.
+        if replaced.is_some() || self.changes().range(path::range_of(&target)).next().is_some() {
+            let aside = self.free_conflict_name(&step)?;
+            moves.push(self.folder_move(target.clone(), aside)?);
+        }
+        moves.push(step);
+        Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+        puts.push(Put::of(source, Some(draft.version), Some(draft)));
+
+        let now_ms = self.now_ms();
+        self.empty_ranges.remove(path::range_of(&target));
+        Ok(self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put_and_move(puts, moves, now_ms)?)
+    }
+
+    fn folder_move(&mut self, source: Bytes, target: Bytes) -> Result<FolderMove, Stop> {
+        self.apply_moves()?;
+        let mut seek = |key: &[u8]| probe(self.base.seek(&mut self.nodes, key, Detail::Kind));
+        let is_stored = self.moves.redirects.has_entries(&source, &mut seek)? != Some(false);
+        let moves_stored = is_stored || self.staging.as_ref().is_some_and(|staging| staging.may_be_committed());
+        Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
+    }
+
+    fn free_conflict_name(&mut self, step: &FolderMove) -> Result<Bytes, Stop> {
+        let mut number = 1;
+        loop {
+            let name = step.conflict_name(number);
+            let is_staged = self.changes().range(path::range_of(&name)).next().is_some();
+            if !is_staged && self.find(path::parent(&name), path::name(&name))?.is_none() {
+                return Ok(name);
+            }
+            // A program may replace the same folder thousands of times, so this skips the numbers of earlier moves.
+            let staged_moves = self.staging.as_ref().map_or(0, |staging| staging.moves_since(0).len());
+            number = number.max(staged_moves as u64) + 1;
+        }
+    }
+
+    fn check_path_lengths(&mut self, source: &Bytes, target: &Bytes) -> Result<(), Stop> {
+        let mut from = after(source);
+        for _ in 0..CHECKED_ENTRIES {
+            let Some((key, _)) = self.meet(source, from, Detail::Kind)? else { break };
+            if key.len() - source.len() + target.len() > PATH_LIMIT {
+                return Err(VolumeError::NameTooLong.into());
+            }
+            from = after(&key);
+        }
+        Ok(())
+    }
+}
