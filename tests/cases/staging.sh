@@ -22,7 +22,7 @@ case_each_commit_shows_one_moment() {
     vault
     mounted m
     mkdir m/token0
-    touch m/token0/{1,2,3} m/a m/z
+    touch m/token0/{1,2,3} m/a m/m m/z
     # At any moment `a` is at most one step ahead of `z`, and the token lies between them.
     calls <<'PYTHON' &
 first, middle, last = (os.open("m/" + name, os.O_WRONLY | os.O_CREAT) for name in "amz")
@@ -51,9 +51,17 @@ PYTHON
 case_an_open_file_is_uploaded_seconds_after_its_last_write() {
     vault
     mounted m
-    exec 3>m/a
-    echo 1 >&3
-    eventually stored a 1
+    echo 1 | tee m/log >m/saved
+    exec 3>>m/log 4>m/saved 5>m/new
+    for file in 3 4 5; do echo 2 >&$file; done
+    eventually stored log $'1\n2'
+    [[ $(potluck mount --flush m --json) == *'"held_back":["new","saved"]'* ]]
+    stored saved 1
+    ends 3 potluck stat new
+    exec 4>&- 5>&-
+    [[ $(potluck mount --flush m --json) == *'"held_back":[]'* ]]
+    stored saved 2
+    stored new 2
 }
 
 # The bytes that the node has read from its disk and written to it.

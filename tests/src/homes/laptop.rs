@@ -85,6 +85,15 @@ impl LaptopMount {
         read
     }
 
+    /// Creates a file at the top, writes it, and leaves it open. Returns its inode.
+    pub async fn begin(&self, name: &str, bytes: &[u8]) -> Result<u64> {
+        let new =
+            New { parent: TOP, name: name.into(), entry: Entry::inline(Kind::File, ""), caller: Caller::default() };
+        let (stat, _) = self.volume.with(|view| view.create_open(&new, Access::Writes)).await?;
+        self.write(name, 0, bytes).await?;
+        Ok(stat.ino)
+    }
+
     /// Writes into a file at the top, which is made if need be.
     pub async fn write(&self, name: &str, offset: usize, bytes: &[u8]) -> Result<()> {
         ensure!(!name.contains('/'), "{name} is not at the top");

@@ -87,11 +87,12 @@ fn a_small_save_does_not_wait_for_a_large_copy_that_follows_it() {
         laptop.ips.iter().for_each(|ip| homes.cluster.network.limit_uplink(*ip, 2_500_000, 250_000));
         let film = noise(9, 33 << 20);
         mount.write("letter", 0, b"Dear all").await.unwrap();
-        mount.write("film", 0, &film).await.unwrap();
+        let open = mount.begin("film", &film).await.unwrap();
         sleep(seconds(5)).await;
         let stored = async |name| read(&newest(&homes.session).await.unwrap(), name).await.unwrap();
         assert_eq!(stored("letter").await.as_deref(), Some(&b"Dear all"[..]));
-        assert!(film.starts_with(&stored("film").await.unwrap()) && mount.volume.waiting().changes == 1);
+        assert!(stored("film").await.is_none() && mount.volume.waiting().changes == 1);
+        mount.volume.fsync(open).await.unwrap();
         mount.volume.flush().await.unwrap();
         assert!(stored("film").await == Some(film));
     });

@@ -327,6 +327,17 @@ async fn renaming_a_folder_stages_one_change() {
 }
 
 #[tokio::test]
+async fn paths_that_a_rename_makes_too_long_are_kept() {
+    let deep = format!("a/z/{}file", format!("{}/", "x".repeat(199)).repeat(20));
+    let names = Vec::from_iter((0..100).map(|number| format!("a/{number}")).chain([deep]));
+    let pair = Pair::with(&Vec::from_iter(names.iter().map(|name| (&name[..], Some("text"))))).await;
+    pair.mount.rename("a", &"b".repeat(200)).await;
+    let files = pair.uploaded().await;
+    assert_eq!(files.matches("=text").count(), 101);
+    assert!(files.contains(" paths too long/") && pair.conflicts().await.len() == 1);
+}
+
+#[tokio::test]
 async fn a_group_is_held_back_as_a_whole() {
     let pair = Pair::with(&[("a.db", Some("base")), ("a.db-wal", Some("log")), ("other", Some("base"))]).await;
     pair.edit(&[("a.db", Some("new")), ("a.db-wal", None), ("other", None)]).await;
