@@ -64,6 +64,26 @@ case_an_open_file_is_uploaded_seconds_after_its_last_write() {
     stored new 2
 }
 
+case_a_prune_keeps_the_data_of_an_unfinished_file() {
+    POTLUCK_TRASH_TIME=1s vault
+    second_device
+    noise 3M >film
+    mounted m
+    exec 3>m/film
+    cat film >&3
+    noise 3M >m/junk
+    potluck mount --flush m
+    other potluck rm junk
+    other potluck prune --now --max-unused 0
+    trash_is_empty() { [[ $(potluck node status --data node1 --json) =~ \"trash_bytes\":\ ?0 ]]; }
+    eventually trash_is_empty
+    before=$(moved)
+    exec 3>&-
+    unmounted m
+    (($(moved) - before < 1000000))
+    other potluck cat film | cmp - film
+}
+
 # The bytes that the node has read from its disk and written to it.
 moved() { awk '/^[rw]char/ { sum += $2 } END { printf "%d", sum }' "/proc/$(<node1.pid)/io"; }
 

@@ -1,7 +1,7 @@
 //! Carries staged folder moves over to a new base.
 //!
 //! Another writer's work in a moved folder follows the move, with two exceptions that would lose data. The removal of
-//! the whole folder does not follow, because a move is a change. And nothing follows into a trash.
+//! the whole folder does not follow, because a move is a change. And what follows into a trash also keeps its old name.
 
 use std::collections::BTreeSet;
 

@@ -182,8 +182,8 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
             return Ok(true);
         }
         2 | 3 => {
-            let moved = Put { key: other.clone(), shown: None, draft: Some(draft_at(staging, &key)) };
-            staging.put(vec![Put { key: key.clone(), shown: None, draft: None }, moved], 2)?;
+            let moved = Put::of(other.clone(), None, Some(draft_at(staging, &key)));
+            staging.put(vec![Put::of(key.clone(), None, None), moved], 2)?;
             files.remove(&key);
             files.insert(other, file);
             return Ok(false);
@@ -340,7 +340,7 @@ fn a_frame_and_a_state_are_as_documented() {
     assert_eq!(disk.read("0000000000000001.log").unwrap(), Some([&lengths[..], &sum, &records, b"xy"].concat()));
     assert_eq!(
         disk.read(STATE).unwrap(),
-        Some([&[2, 0, 1, 0][..], &crc32fast::hash(&[2, 0, 1, 0]).to_le_bytes()].concat())
+        Some([&[2, 0, 1, 0, 0][..], &crc32fast::hash(&[2, 0, 1, 0, 0]).to_le_bytes()].concat())
     );
 }
 

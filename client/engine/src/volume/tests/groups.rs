@@ -244,11 +244,15 @@ async fn a_database_on_an_unknown_base_gets_no_journal_from_the_vault() {
 }
 
 #[tokio::test]
-async fn an_edit_does_not_follow_a_file_into_the_trash() {
+async fn an_edit_of_a_trashed_file_stays_under_its_old_name() {
     let pair = Pair::with(&[("Drafts/book", Some("one"))]).await;
     pair.mount.rename("Drafts", ".Trash-1000").await;
     commit(&pair.setup.device, &[("Drafts/book", Some("two"))]).await;
-    assert_eq!(pair.uploaded().await, ".Trash-1000/book=one Drafts/book=two");
+    assert_eq!(pair.uploaded().await, ".Trash-1000/book=two Drafts/book=two");
+
+    pair.mount.rename("Drafts/book", ".Trash-1000/later").await;
+    commit(&pair.setup.device, &[("Drafts/book", Some("three"))]).await;
+    assert_eq!(pair.uploaded().await, ".Trash-1000/book=two .Trash-1000/later=two Drafts/book=three");
 }
 
 #[tokio::test]

@@ -45,9 +45,10 @@ async fn a_file_is_published_at_its_last_close_or_an_fsync() {
 async fn only_a_new_file_is_published_by_time_alone() {
     let setup = Setup::new().await;
     let (mount, _) = saving(&setup).await;
+    let begun_ms = mount.waiting().since_ms.unwrap();
     for (minutes, published) in [(45, "old=complete"), (55, "new=part old=complete"), (99_000, "new=part old=complete")]
     {
-        mount.view().finish_overdue(setup.device.now_ms() + minutes * 60_000).unwrap();
+        mount.view().finish_overdue(begun_ms + minutes * 60_000).unwrap();
         mount.flush().await.unwrap();
         assert_eq!(texts(&setup.device).await, published);
     }
@@ -59,25 +60,6 @@ async fn an_unfinished_replacement_becomes_a_conflict_copy_after_a_kill() {
     drop(saving(&setup).await);
     volume_of(&setup.device).await.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, "new=part old=complete old!=part");
-}
-
-#[tokio::test]
-async fn a_prune_keeps_the_data_of_an_unfinished_file() {
-    let setup = Setup::new().await;
-    let mount = volume_of(&setup.device).await;
-    let film = noise(1, 1 << 20);
-    let ino = mount.create("film").await;
-    mount.with(|view| view.write(ino, 0, &film)).await.unwrap();
-    mount.save("junk", &noise(2, 3 << 20)).await;
-    mount.flush().await.unwrap();
-    mount.with(|view| view.remove(TOP, b"junk", false)).await.unwrap();
-    mount.flush().await.unwrap();
-    setup.prune().await.unwrap();
-    mount.close(ino, 0, Access::Writes);
-    mount.flush().await.unwrap();
-    setup.prune().await.unwrap();
-    let (other, _home) = Setup::device(&setup.world, 9).await;
-    assert!(stored(&other).await == Files::from([("film".into(), film)]));
 }
 
 #[tokio::test]

@@ -137,7 +137,11 @@ impl View {
     fn check_path_lengths(&mut self, source: &Bytes, target: &Bytes) -> Result<(), Stop> {
         let mut from = after(source);
         for _ in 0..CHECKED_ENTRIES {
-            let Some((key, _)) = self.meet(source, from, Detail::Kind)? else { break };
+            let key = match self.meet(source, from, Detail::Kind) {
+                Ok(Some((key, _))) => key,
+                Ok(None) | Err(Stop::Lost(_)) => break,
+                Err(stop) => return Err(stop),
+            };
             if key.len() - source.len() + target.len() > PATH_LIMIT {
                 return Err(VolumeError::NameTooLong.into());
             }
