@@ -107,7 +107,7 @@ fn troubled(kind: Kind) -> Status {
         Kind::Ended => facts.faults.push(StateFault::Ended { kept_until_ms: NOW }),
         Kind::Theft => guard.misled_since_ms = Some(NOW),
         Kind::Conflict => {
-            let copy = format!("{name} (conflict desk)");
+            let copy = format!("{name} (conflict desk 2027-01-05)");
             facts.conflicts.push(read(json!({ "path": name, "copy": copy, "key": [], "found_ms": NOW })));
         }
         Kind::Emptied => facts.faults.push(StateFault::Emptied),

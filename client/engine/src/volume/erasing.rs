@@ -33,10 +33,12 @@ impl Drop for LookedUp<'_> {
 }
 
 impl Staging {
-    /// Whether a change to this path waits.
+    /// Whether a change to this path waits, or the rename of a folder above it.
     #[must_use]
     pub fn has_changes_to(&self, path: &LivePath) -> bool {
+        let own_key = Vec::from_iter(path.names()).join(&b'/');
         self.changes().keys().any(|key| path.covers(key))
+            || self.moves_since(0).iter().any(|step| own_key.starts_with(&step.target))
     }
 }
 

@@ -125,8 +125,7 @@ impl Volume {
         }
         let old = match recorded {
             Some(recorded) => self.session.files_of_heads(&recorded).await.unwrap_or_default(),
-            // Release 0.6 did not record it, and kept the offline state at what its mount showed.
-            None => self.session.last_state().await,
+            None => None,
         };
         // Offline, only the state that was opened is certain to have all its names on this computer.
         let is_offline = opened.state.is_recalled();

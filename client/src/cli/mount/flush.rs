@@ -202,7 +202,7 @@ pub(super) async fn upload(
                     let Some(new) = new else { return Err(why).with_context(left) };
                     let taken = Box::pin(moved::take_over(context, &opened, &new, place, flush)).await;
                     new.close().await;
-                    return taken;
+                    return taken.map(|()| Vec::new());
                 }
                 *session = Some(opened);
             }

@@ -206,8 +206,8 @@ pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
-    for NotedConflict { path, copy, key, found_ms } in &facts.conflicts {
-        let problem = if is_rename_conflict(path.as_bytes(), key) {
+    for NotedConflict { path, copy, found_ms, .. } in &facts.conflicts {
+        let problem = if is_rename_conflict(path.as_bytes(), copy.as_bytes()) {
             let what = format!("renamed {copy} to {path} while another changed it");
             list.add(ProblemKind::Conflict, format!("one computer {what}, and the change is only in {copy}"))
                 .plainly(format!("One computer {what}. The change is only in {copy}."))
