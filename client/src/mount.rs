@@ -20,6 +20,7 @@ mod place;
 mod suspend;
 mod translate;
 mod waiter;
+mod writers;
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -179,6 +179,8 @@ case_staged_changes_follow_a_move_to_new_words() {
     other mounted m
     noise 300k | tee both >m/both
     sqlite3 m/base 'pragma journal_mode = persist; create table t (a)'
+    exec 3>m/recording
+    noise 300k | tee recording >&3
     other potluck mount --flush
     busy m
     echo mine | tee -a both f/uncached m/d/uncached m/d/lost >>m/both
@@ -188,6 +190,7 @@ case_staged_changes_follow_a_move_to_new_words() {
     ln -s both m/link
     rested
     killed m
+    exec 3>&-
     for name in both d/kept d/lost base-journal; do echo theirs | potluck put -q - $name; done
     potluck vault create "$(potluck node invite --data node1 --vault)" --name new --no-passphrase --sheet new.txt
     potluck vault move --to new --yes
@@ -205,6 +208,7 @@ case_staged_changes_follow_a_move_to_new_words() {
     mounted n --vault new
     cmp f/uncached n/d/uncached
     cmp f/album/photo n/d/renamed/photo
+    cmp recording n/recording\ \(conflict\ unfinished*
     cmp both n/both\ \(conflict*
     for name in both d/kept d/lost base-journal; do holds n/$name theirs; done
     same "$(sqlite3 n/base\ \(conflict*\) 'select * from t')" 1

@@ -64,6 +64,21 @@ case_an_open_file_is_uploaded_seconds_after_its_last_write() {
     stored new 2
 }
 
+case_a_file_that_is_opened_again_at_once_is_published_by_its_close() {
+    vault
+    mounted m
+    calls <<'SCRIPT'
+import json, subprocess
+for number in range(900):
+    file = os.open(f"m/{number}", os.O_WRONLY | os.O_CREAT)
+    os.write(file, b"saved")
+    os.close(file)
+    os.open(f"m/{number}", os.O_RDWR)
+held = json.loads(subprocess.check_output(["potluck", "mount", "--flush", "m", "--json"]))["held_back"]
+assert held == [], held
+SCRIPT
+}
+
 case_a_prune_keeps_the_data_of_an_unfinished_file() {
     POTLUCK_TRASH_TIME=1s vault
     second_device

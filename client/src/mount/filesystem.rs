@@ -26,6 +26,7 @@ use super::page_cache::PageCache;
 use super::suspend::SuspendWatch;
 use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
+use super::writers::OpenWriters;
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 use potluck_engine::volume::view::{
     Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
@@ -58,6 +59,7 @@ pub(super) struct Mounted {
     runtime: Handle,
     permits: Arc<Semaphore>,
     handles: AtomicU64,
+    writers: Arc<OpenWriters>,
     page_cache: PageCache,
     suspend: SuspendWatch,
     /// The flags of a stream. It goes past the kernel's cache, if the kernel can still map such a file.
@@ -155,6 +157,7 @@ impl Mounted {
             runtime,
             permits,
             handles: 1.into(),
+            writers: Arc::default(),
             page_cache: PageCache::default(),
             streamed: OPENED,
             streams_writes,
@@ -179,6 +182,16 @@ impl Mounted {
             drop(permit);
         });
         let _ = hand_over.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
+    }
+
+    fn open_noter(&self, request: &Request, access: Access) -> impl FnOnce(u64, FileHandle) + use<> {
+        let writers = self.writers.clone();
+        let request = request.request_id();
+        move |ino, handle| {
+            if access != Access::Reads {
+                writers.opened(ino, handle, request);
+            }
+        }
     }
 
     fn handle(&self) -> FileHandle {
@@ -250,6 +263,9 @@ impl Filesystem for Mounted {
         set.mode = to.mode.map(|mode| mode.bits().into());
         (set.uid, set.gid, set.size) = (to.uid, to.gid, to.size);
         (set.atime, set.mtime) = (to.atime.map(requested), to.mtime.map(requested));
+        if set.size.is_some() {
+            self.writers.truncating(ino.0, request.request_id());
+        }
         let caller = caller(request);
         answer!(self, request, reply, |volume| set_stat(&volume, ino.0, set, caller), |stat| {
             reply.attr(&volume.settings.valid(), &attributes(stat))
@@ -331,8 +347,10 @@ impl Filesystem for Mounted {
         let access = if fills { Access::Fills } else { access_of(how) };
         let streamed = self.streamed;
         let create = move |view: &mut View| view.create_open(&new, access);
+        let note_open = self.open_noter(request, access);
         answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
             let flags = if is_stream { streamed } else { OPENED };
+            note_open(stat.ino, marked(handle, flags));
             reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), marked(handle, flags), flags)
         });
     }
@@ -374,8 +392,10 @@ impl Filesystem for Mounted {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let access = access_of(flags);
         let (handle, streamed) = (self.handle(), self.streamed);
+        let note_open = self.open_noter(request, access);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
             let flags = if is_stream { streamed } else { OPENED };
+            note_open(ino.0, marked(handle, flags));
             reply.opened(marked(handle, flags), flags)
         });
     }
@@ -477,7 +497,7 @@ impl Filesystem for Mounted {
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         flags: OpenFlags,
@@ -485,6 +505,7 @@ impl Filesystem for Mounted {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        self.writers.closed(ino.0, handle, request.request_id(), || self.volume.finish(ino.0));
         self.volume.close(ino.0, handle.0, access_of(flags));
         reply.ok();
     }

@@ -103,16 +103,40 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    /// Whether one side has renamed the file from `copy` to `path`, while the other has edited it under the old name.
+    /// How it came about.
     #[must_use]
-    pub fn is_rename(&self) -> bool {
-        is_rename_conflict(&self.path, &self.copy)
+    pub fn kind(&self) -> ConflictKind {
+        ConflictKind::of(&self.path, &self.copy)
     }
 }
 
-/// See [`Conflict::is_rename`]. Otherwise `copy` has a mark in its name, and a name of its own.
-pub(crate) fn is_rename_conflict(path: &[u8], copy: &[u8]) -> bool {
-    original_of(copy).is_none() || path::name(path) == path::name(copy)
+/// How a conflict came about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConflictKind {
+    /// Both sides have changed the file.
+    BothChanged,
+    /// One side has renamed the file from `copy` to `path`, while the other has edited it under the old name.
+    Renamed,
+    /// The copy is a file that a program was still writing when its mount ended.
+    Unfinished,
+}
+
+/// Comes before the writer in the name of a copy of the kind [`ConflictKind::Unfinished`].
+pub(crate) const UNFINISHED_LABEL: &str = "unfinished";
+
+impl ConflictKind {
+    /// The names tell it, so every computer knows.
+    pub(crate) fn of(path: &[u8], copy: &[u8]) -> Self {
+        let mark = format!("{MARK}{UNFINISHED_LABEL} ");
+        let count_marks = |key| path::name(key).windows(mark.len()).filter(|part| *part == mark.as_bytes()).count();
+        if original_of(copy).is_none() || path::name(path) == path::name(copy) {
+            Self::Renamed
+        } else if count_marks(copy) > count_marks(path) {
+            Self::Unfinished
+        } else {
+            Self::BothChanged
+        }
+    }
 }
 
 /// A file in the result. A later key may still show that its name is also a directory's.

@@ -16,6 +16,14 @@ impl Volume {
         }
     }
 
+    /// Lets the next commit publish a file although it is open, because it had no writer for a moment.
+    pub fn finish(&self, ino: u64) {
+        let finished = self.view().finish(ino);
+        if let Err(error) = finished {
+            self.disk_failed(&error);
+        }
+    }
+
     /// Waits a moment for the files that are unfinished now, as their programs may have closed them already.
     pub async fn await_closes(&self) {
         let unfinished = || self.view().staging.as_ref().map(|it| it.unfinished().clone()).unwrap_or_default();

@@ -99,7 +99,7 @@ pub struct Waiting {
     pub since_ms: Option<u64>,
     /// The first of the paths.
     pub paths: Vec<WaitingPath>,
-    /// The first of the new or truncated files that are still open. Other computers do not see them yet.
+    /// The first of the new or truncated files that are still open, and of the file groups that wait for them.
     #[serde(default)]
     pub open_files: Vec<String>,
     /// An upload is running.
@@ -338,7 +338,7 @@ impl Staging {
             changes: self.changes().len() as u64,
             bytes: self.bytes(),
             since_ms: self.changes.since_ms,
-            open_files: self.unfinished().iter().take(PATHS_SHOWN).map(|key| human::name(key)).collect(),
+            open_files: self.held_back().iter().take(PATHS_SHOWN).map(|key| human::name(key)).collect(),
             paths: paths.collect(),
             ..Waiting::default()
         }

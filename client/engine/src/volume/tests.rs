@@ -293,7 +293,7 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
     }
     assert!(names.contains(&"150".into()), "{names:?}");
 
-    mount.rename("photos", "moved").await;
+    mount.rename("photos", "trips").await;
     mount.flush().await.unwrap();
-    assert_eq!(mount.read(mount.file("moved/150").await, None, 0..9).await.unwrap(), "new");
+    assert_eq!(mount.read(mount.file("trips/150").await, None, 0..9).await.unwrap(), "new");
 }

@@ -76,7 +76,7 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
         context.screen.remark("the cluster has everything")?;
     } else {
         for path in open_files {
-            context.screen.warn(format!("{path} is held back until it is closed or synced: a program is writing it"));
+            context.screen.warn(format!("{path} is held back until a program has finished writing it"));
         }
         context.screen.remark("the cluster has everything else")?;
     }

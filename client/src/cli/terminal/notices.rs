@@ -12,7 +12,7 @@ use crate::human::{self, short};
 use crate::session::{Progress, Session};
 use crate::tasks::status::doubts;
 use crate::tasks::{Notice, Observer};
-use crate::vault::merge::Conflict;
+use crate::vault::merge::{Conflict, ConflictKind};
 
 impl Observer for Screen {
     fn working_on(&self, what: &str, progress: &Arc<Progress>, session: &Session) -> Box<dyn Send> {
@@ -110,9 +110,13 @@ impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
 
 pub(crate) fn conflict_words(conflict: &Conflict) -> String {
     let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
-    if conflict.is_rename() {
-        format!("one device renamed {copy} to {path} while another changed it: the change is only in {copy}")
-    } else {
-        format!("two devices changed {path}: both versions stay, one of them as {copy}")
+    match conflict.kind() {
+        ConflictKind::BothChanged => format!("two devices changed {path}: both versions stay, one of them as {copy}"),
+        ConflictKind::Renamed => {
+            format!("one device renamed {copy} to {path} while another changed it: the change is only in {copy}")
+        }
+        ConflictKind::Unfinished => {
+            format!("a mount ended while {path} was being written: what was written so far is kept as {copy}")
+        }
     }
 }

@@ -55,13 +55,18 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     let options = Options { sources: Vec::new(), ..context.options.clone() };
     let to = Context { vault: Some(name.clone()), options, ..context.at(None) }.open().await?;
     let from = if ends { context.open_as_owner().await? } else { context.open().await? };
-    let state = context.state_at(&from, args.at, ends).await?;
-    let planned = Move::plan(&from, &state, &to).await?;
+    let mut state = context.state_at(&from, args.at, ends).await?;
+    let mut planned = Move::plan(&from, &state, &to).await?;
     if ends && !args.yes {
         agree(&format!(
             "Once vault {name} has all of it, vault {} is deleted, and its devices revoked.\n",
             from.folder().name()
         ))?;
+    }
+    if ends && from.publish_unfinished_files(&state).await? {
+        screen.warn("files that a mount has not finished writing are moved as conflict copies");
+        state = context.state(&from, true).await?;
+        planned = Move::plan(&from, &state, &to).await?;
     }
     [&from, &to].iter().for_each(|session| session.outlast(OUTAGE));
     let meter = |doing| {

@@ -8,7 +8,7 @@ use crate::human;
 use crate::message::Remedy;
 use crate::nightly::{Cause, HOUR_MS, Outcome};
 use crate::vault::gaps::{GapKind, Gaps};
-use crate::vault::merge::is_rename_conflict;
+use crate::vault::merge::ConflictKind;
 use crate::volume::conflicts::NotedConflict;
 
 /// Most paths that a problem names.
@@ -207,13 +207,20 @@ pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
 
 pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
     for NotedConflict { path, copy, found_ms, .. } in &facts.conflicts {
-        let problem = if is_rename_conflict(path.as_bytes(), copy.as_bytes()) {
-            let what = format!("renamed {copy} to {path} while another changed it");
-            list.add(ProblemKind::Conflict, format!("one computer {what}, and the change is only in {copy}"))
-                .plainly(format!("One computer {what}. The change is only in {copy}."))
-        } else {
-            list.add(ProblemKind::Conflict, format!("two computers changed {path}, and one version is kept as {copy}"))
-                .plainly(format!("Two computers changed {path}. One of the versions is kept as {copy}."))
+        let problem = match ConflictKind::of(path.as_bytes(), copy.as_bytes()) {
+            ConflictKind::BothChanged => list
+                .add(ProblemKind::Conflict, format!("two computers changed {path}, and one version is kept as {copy}"))
+                .plainly(format!("Two computers changed {path}. One of the versions is kept as {copy}.")),
+            ConflictKind::Renamed => {
+                let what = format!("renamed {copy} to {path} while another changed it");
+                list.add(ProblemKind::Conflict, format!("one computer {what}, and the change is only in {copy}"))
+                    .plainly(format!("One computer {what}. The change is only in {copy}."))
+            }
+            ConflictKind::Unfinished => {
+                let what = format!("mount ended while {path} was being written");
+                list.add(ProblemKind::Conflict, format!("a {what}, and what was written so far is kept as {copy}"))
+                    .plainly(format!("A {what}. What was written so far is kept as {copy}."))
+            }
         };
         problem
             .about(copy)

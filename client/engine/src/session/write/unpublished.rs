@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::writer::Writer;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Side, UNKNOWN_WRITER, copy_name};
+use crate::vault::merge::{Side, UNFINISHED_LABEL, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::tree::{self, Change, Root, Scan};
 use crate::vault::{NodeStore, VaultError};
@@ -69,6 +69,19 @@ impl UnpublishedUpload {
     }
 }
 
+impl Session {
+    /// Turns the data of all files that mounts are still writing into conflict copies, so that a copy of the vault's
+    /// files has it. Returns whether the `state` had any.
+    pub async fn publish_unfinished_files(&self, state: &State) -> Result<bool, SessionError> {
+        if UnpublishedUpload::all(self, state).await?.is_empty() {
+            return Ok(false);
+        }
+        let mut writer = self.writer().await?;
+        writer.publish_uploads(|_| true).await?;
+        writer.commit().await.map(|_| true)
+    }
+}
+
 impl Writer {
     /// Adds and removes records of unpublished uploads.
     pub(crate) async fn change_unpublished(
@@ -87,18 +100,22 @@ impl Writer {
     /// Turns abandoned uploads into conflict copies. They would otherwise take space where nobody can see them, and
     /// deleting them would destroy the beginning of a file whose computer may still return.
     pub(in crate::session) async fn publish_abandoned_uploads(&mut self) -> Result<(), SessionError> {
-        let now_ms = self.session.now_ms();
+        let oldest_ms = self.session.now_ms().saturating_sub(ABANDONED_AFTER_MS);
+        self.publish_uploads(|record| record.uploaded_ms().is_some_and(|ms| ms < oldest_ms)).await
+    }
+
+    async fn publish_uploads(&mut self, is_due: impl Fn(&UnpublishedUpload) -> bool) -> Result<(), SessionError> {
         let mut records = UnpublishedUpload::in_tree(&self.session, &self.upload, &self.joined.snapshots).await?;
-        records.retain(|record| record.uploaded_ms().is_some_and(|ms| now_ms.saturating_sub(ms) > ABANDONED_AFTER_MS));
+        records.retain(is_due);
         for record in &records {
-            self.put_conflict_copy(record, now_ms).await?;
+            self.put_conflict_copy(record, self.session.now_ms()).await?;
         }
         self.change_unpublished(Vec::new(), records.into_iter().map(|record| record.key)).await?;
         self.fold().await
     }
 
     async fn put_conflict_copy(&mut self, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
-        let side = Side { files: None, device: UNKNOWN_WRITER.into(), time_ms: now_ms };
+        let side = Side { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
         let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());
         for number in 1.. {
             let copy = copy_name(original, &record.entry, &side, number);

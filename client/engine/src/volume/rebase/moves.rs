@@ -1,7 +1,7 @@
 //! Carries staged folder moves over to a new base.
 //!
 //! Another writer's work in a moved folder follows the move, with two exceptions that would lose data. The removal of
-//! the whole folder does not follow, because a move is a change. And what follows into a trash also keeps its old name.
+//! all its files does not follow, because a move is a change. And what follows into a trash also keeps its old name.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use super::comparison::{ComparedBase, Comparison};
 use crate::file_group::FileGroup;
 use crate::known_paths::is_in_trash;
 use crate::session::{SessionError, State, is_loss};
+use crate::vault::entry::Kind;
 use crate::vault::merge::Conflict;
 use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
@@ -39,27 +40,30 @@ impl Volume {
 }
 
 impl Comparison<'_> {
-    /// Keeps the contents of the moved folders that another writer has removed or renamed.
+    /// Keeps the contents of the moved folders of which another writer has left no file.
     pub(super) async fn rescue_removed_folders(&mut self) -> Result<(), SessionError> {
         let Some(old) = &self.old else { return Ok(()) };
-        let first = self.volume.view().staging.as_ref().map_or(0, |it| it.first_move_missing_in(self.new.state));
-        let mut targets = BTreeSet::new();
-        for step in self.volume.moves_between(first, self.plan.position) {
-            step.rekey_set(&mut targets);
-            targets.insert(step.target);
-        }
-        for target in self.new.tree.moved_folders().values() {
-            targets.remove(target);
-        }
-        for target in old.tree.moved_folders().values().filter(|target| targets.contains(*target)) {
+        for (source, target) in old.tree.moved_folders() {
+            let mut pins = Vec::new();
             let mut scan = old.tree.scan(target);
-            loop {
-                match scan.next().await {
-                    Ok(Some(found)) => self.plan.rescued.push(old.pin(found.key, found.entry)),
-                    Ok(None) => break,
-                    Err(error) if is_loss(&error) && scan.skip() => {}
+            let is_gone = loop {
+                let found = match scan.next().await {
+                    Ok(Some(found)) if found.stored_key.starts_with(source) => found,
+                    Ok(Some(_)) => continue,
+                    Ok(None) => break true,
+                    Err(error) if is_loss(&error) && scan.skip() => continue,
                     Err(error) => return Err(error),
+                };
+                let remains = self.new.tree.get(&found.key).await?.is_some();
+                if remains && found.entry.kind != Kind::Dir {
+                    break false;
                 }
+                if !remains {
+                    pins.push(old.pin(found.key, found.entry));
+                }
+            };
+            if is_gone {
+                self.plan.rescued.extend(pins);
             }
         }
         Ok(())

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use bytes::Bytes;
+
 use super::changes::Record;
-use super::{Change, Put, Staging, Version};
+use super::{Change, PATHS_SHOWN, Put, Staging, Version};
 use crate::file_group::FileGroup;
 
 impl Staging {
@@ -13,6 +15,18 @@ impl Staging {
         let changed =
             self.changes().iter().filter(|(_, change)| change.made >= position || change.unfinished.is_some());
         changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
+    }
+
+    /// The first unfinished files that matter to a user, and the roots of the groups that wait for them.
+    pub(super) fn held_back(&self) -> BTreeSet<Bytes> {
+        let mut keys = BTreeSet::new();
+        for key in self.unfinished().iter().take(PATHS_SHOWN) {
+            let size = self.changes().get(key).and_then(Change::shown).map_or(0, |draft| draft.size);
+            if let Some(group) = FileGroup::of(key).filter(|group| !group.is_reader_trace(key, size)) {
+                keys.extend([group.root().clone(), key.clone()]);
+            }
+        }
+        keys
     }
 
     /// Stages members of a group as the mount shows them.

@@ -303,6 +303,7 @@ async fn a_renamed_folder_survives_what_another_computer_does_to_both_names() {
     for (theirs, files) in [
         (&[("a/f", None)][..], "b/f=base"),
         (&[("a/f", None), ("c/f", Some("base"))], "b/f=base c/f=base"),
+        (&[("a/f", None), ("a/g", Some("later"))], "b/f=base b/g=later"),
         (same_rename, "b/f=edited"),
         (&[("b/g", Some("theirs"))], "b!/g=theirs b/f=base"),
         (&[("b", Some("theirs"))], "b!=theirs b/f=base"),

@@ -116,8 +116,10 @@ impl Model {
         mount.rename(from, to).await;
         let replaced = if from == to { None } else { self.published().remove(to) };
         let mut file = self.0.remove(from).unwrap();
-        if let Published::Previous(previous @ None) = &mut file.published {
-            *previous = replaced;
+        if let Published::Previous(previous) = &mut file.published
+            && previous.as_ref().is_none_or(Vec::is_empty)
+        {
+            *previous = replaced.or(previous.take());
         }
         self.0.insert(to.into(), file);
     }

@@ -63,6 +63,18 @@ async fn an_unfinished_replacement_becomes_a_conflict_copy_after_a_kill() {
 }
 
 #[tokio::test]
+async fn an_open_temporary_file_does_not_empty_the_file_that_it_replaces() {
+    let setup = Setup::new().await;
+    let mount = volume_of(&setup.device).await;
+    mount.save("letter", b"complete").await;
+    let temporary = mount.file("temporary").await;
+    mount.truncate(temporary, 0).await;
+    mount.rename("temporary", "letter").await;
+    mount.flush().await.unwrap();
+    assert_eq!(texts(&setup.device).await, "letter=complete");
+}
+
+#[tokio::test]
 async fn a_group_waits_for_its_unfinished_member() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
@@ -73,6 +85,7 @@ async fn a_group_waits_for_its_unfinished_member() {
     mount.save("other", b"file").await;
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, "other=file");
+    assert_eq!(mount.waiting().open_files, [".git/", ".git/pack"]);
     mount.close(pack, 0, Access::Writes);
     mount.flush().await.unwrap();
     assert_eq!(texts(&setup.device).await, ".git/main=commit .git/pack=objects other=file");

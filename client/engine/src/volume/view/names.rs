@@ -173,7 +173,7 @@ impl View {
         Ok(())
     }
 
-    /// The puts that rename a file. An unfinished one takes its previous version along, or else the one that it replaces.
+    /// The puts that rename a file. An unfinished one keeps its previous contents, or else those that it replaces.
     fn file_move(&self, (source, mut draft): Found, target: Bytes, replaced: Option<&Found>) -> Vec<Put> {
         let removal = Put::of(source.clone(), Some(draft.version), None);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
@@ -181,7 +181,9 @@ impl View {
         if let Some(change) = self.changes().get(&source).filter(|change| change.unfinished.is_some()) {
             let staged = self.changes().get(&put.key).map(|change| change.draft.clone());
             let of_target = staged.unwrap_or_else(|| replaced.map(|(_, old)| old.clone()));
-            put.unfinished = std::mem::replace(&mut put.draft, change.draft.clone().or(of_target));
+            let own = change.draft.clone();
+            let previous = if change.has_previous_version() { own } else { of_target.or(own) };
+            put.unfinished = std::mem::replace(&mut put.draft, previous);
         }
         vec![removal, put]
     }

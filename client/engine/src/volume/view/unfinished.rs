@@ -11,7 +11,7 @@ use super::base::Stop;
 use super::removed::EmptyRanges;
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
-use crate::vault::merge::{Conflict, Side, copy_name};
+use crate::vault::merge::{Conflict, Side, UNFINISHED_LABEL, copy_name};
 use crate::vault::path;
 use crate::volume::staging::Put;
 
@@ -79,7 +79,7 @@ impl View {
     }
 
     fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Stop> {
-        let ours = Side { files: None, device: self.host.clone(), time_ms: self.now_ms() };
+        let ours = Side { files: None, device: format!("{UNFINISHED_LABEL} {}", self.host), time_ms: self.now_ms() };
         let mut number = 0;
         loop {
             number += 1;

@@ -1,0 +1,47 @@
+//! Finds a file's last close in the kernel's order of requests.
+//!
+//! The kernel sends a close in the background, and two threads serve requests. So a program that closes a file and
+//! opens it again can have its open served first, and the volume would never see the file without a writer.
+
+use std::collections::HashMap;
+
+use fuser::{FileHandle, RequestId};
+use potluck_proto::sync::Mutex;
+
+/// The files that are open for writing, by inode.
+#[derive(Default)]
+pub(super) struct OpenWriters(Mutex<HashMap<u64, Writers>>);
+
+#[derive(Default)]
+struct Writers {
+    /// The request that has opened each handle.
+    opened: HashMap<FileHandle, RequestId>,
+    last_truncation: Option<RequestId>,
+}
+
+impl OpenWriters {
+    pub(super) fn opened(&self, ino: u64, handle: FileHandle, request: RequestId) {
+        self.0.lock().entry(ino).or_default().opened.insert(handle, request);
+    }
+
+    /// Call it before the truncation is applied.
+    pub(super) fn truncating(&self, ino: u64, request: RequestId) {
+        self.0.lock().entry(ino).and_modify(|writers| writers.last_truncation = Some(request));
+    }
+
+    /// Calls `finish` if this was the last writer at the time of the request, and no later one has begun a new version.
+    pub(super) fn closed(&self, ino: u64, handle: FileHandle, request: RequestId, finish: impl FnOnce()) {
+        let mut files = self.0.lock();
+        let Some(writers) = files.get_mut(&ino) else { return };
+        let was_writer = writers.opened.remove(&handle).is_some();
+        if was_writer
+            && writers.opened.values().all(|opened| *opened > request)
+            && writers.last_truncation < Some(request)
+        {
+            finish();
+        }
+        if writers.opened.is_empty() {
+            files.remove(&ino);
+        }
+    }
+}
