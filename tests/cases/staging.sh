@@ -445,6 +445,7 @@ case_a_staging_whose_disk_is_absent_is_an_error() {
         ln -sfn "$here/$target" keys/default/staging
         mounted m --limit-upload 50kB
         noise 3M | tee f/a >m/a
+        eventually waiting m '"open_files":\[\]'
         killed m
         umount place
         for command in --status --flush m; do

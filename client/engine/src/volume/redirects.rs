@@ -289,6 +289,11 @@ impl MovedScan<'_> {
         Ok(None)
     }
 
+    /// The stored folder that the last entry or error came from.
+    pub(super) fn source(&self) -> Option<&Bytes> {
+        self.regions.front()?.source.as_ref()
+    }
+
     /// After an error, skips the unreadable part. Returns whether there was one.
     pub(super) fn skip(&mut self) -> bool {
         self.scan.as_mut().and_then(Scan::skip).is_some()

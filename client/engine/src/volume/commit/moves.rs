@@ -1,6 +1,6 @@
 //! Commits folder moves. It streams the entries, so its memory does not depend on the size of a folder.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
@@ -21,36 +21,44 @@ pub(super) fn storable(key: &Bytes) -> Bytes {
     [format!("paths too long/{}/", &folder[..16]).as_bytes(), name].concat().into()
 }
 
+/// A walk over all moved entries. One folder may take the place of another, so all entries leave before any arrives.
 #[derive(Clone, Copy)]
 enum Pass {
+    FindLosses,
     Remove,
     Put,
 }
 
 impl Preparing<'_> {
     /// Gives the writer the tree that the changes lie on.
+    ///
+    /// The tree cannot be changed next to a lost node. So a folder with one stays, and its readable entries are copied.
     pub(super) async fn move_entries(&mut self) -> Result<(), SessionError> {
-        // One folder may take the place of another, so all entries leave before any arrives.
-        for pass in [Pass::Remove, Pass::Put] {
+        let mut damaged = BTreeSet::new();
+        let mut is_reported = false;
+        for pass in [Pass::FindLosses, Pass::Remove, Pass::Put] {
             let mut scan = self.before.scan_moved();
-            let mut is_reported = false;
             loop {
                 let MovedEntry { key, stored_key, entry } = match scan.next().await {
                     Ok(Some(moved)) => moved,
                     Ok(None) => break,
-                    // What is lost for good stays where it is.
                     Err(error) if is_loss(&error) && self.session.cluster().silent().is_empty() && scan.skip() => {
+                        damaged.extend(scan.source().cloned());
                         continue;
                     }
                     Err(error) => return Err(error),
                 };
-                let place = storable(&key);
                 match pass {
+                    Pass::FindLosses => {}
+                    Pass::Remove if scan.source().is_some_and(|source| damaged.contains(source)) => {}
                     Pass::Remove => self.writer.remove_entry(stored_key).await?,
-                    Pass::Put => self.writer.put_entry_unchecked(place.clone(), entry).await?,
-                }
-                if matches!(pass, Pass::Put) && place != key && !std::mem::replace(&mut is_reported, true) {
-                    self.commit.conflicts.push(Conflict { path: key, copy: place });
+                    Pass::Put => {
+                        let place = storable(&key);
+                        self.writer.put_entry_unchecked(place.clone(), entry).await?;
+                        if place != key && !std::mem::replace(&mut is_reported, true) {
+                            self.commit.conflicts.push(Conflict { path: key, copy: place });
+                        }
+                    }
                 }
             }
         }
