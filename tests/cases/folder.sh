@@ -20,8 +20,9 @@ case_each_promise_names_a_test_that_exists() {
 
 case_random_operations_match_a_plain_folder() {
     vault
-    trial watched 1 400
-    trial cold 2 400
+    second_device
+    trial watched 1 120
+    trial cold 2 120
 }
 
 case_git_clones_commits_and_checks() {

@@ -61,8 +61,28 @@ calls() {
     PYTHONPATH=$cases python3 -c "import fcntl, mmap, os; from operations import Folder, fails"$'\n'"$(cat)"
 }
 
-# trial KIND SEED STEPS: see trial.py.
+# trial KIND SEED STEPS: the model test, after `vault` and `second_device`. See trial/__main__.py.
 trial() {
     needs mounts python3
-    python3 "$cases/trial.py" "$@"
+    [ -d connections ] || { mkdir connections && mount -t fusectl none connections; }
+    PYTHONPATH=$cases python3 "$cases/trial" "$@"
+}
+
+# home_in_memory, home_on_image: before `vault`, these put this device's home on a disk that a trial can fill, or cut
+# the power of. The image lies on btrfs, where a clone is atomic.
+home_in_memory() {
+    needs mounts
+    mkdir keys
+    mount -t tmpfs -o size=200M,mode=700 home keys
+}
+home_on_image() {
+    needs root mounts mkfs.btrfs mkfs.ext4
+    mkdir images keys
+    truncate -s 8G images.btrfs
+    mkfs.btrfs -q images.btrfs
+    mount -o loop images.btrfs images || skip "needs a loop device and btrfs"
+    truncate -s 3G images/live
+    mkfs.ext4 -q -J size=16 -N 4096 images/live
+    mount -o loop images/live keys
+    chmod 700 keys
 }

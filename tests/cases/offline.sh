@@ -10,7 +10,7 @@ line_returns() { signal_nodes -CONT; }
 case_random_operations_go_on_without_the_line() {
     vault 3 --scheme 1+1
     second_device
-    trial travels 1 120
+    trial travels 1 60
 }
 
 # works NAME: a commit in git, an update in SQLite, and a letter that is saved by renaming.

@@ -40,10 +40,24 @@ def noise(seed, length):
     return random.Random(seed).randbytes(length) if seed % 8 else bytes([seed % 3]) * length
 
 
-def checksum(fd):
+class Content(bytes):
+    """A file's bytes, which print as their checksum."""
+
+    def __repr__(self):
+        return f"<{len(self)} bytes, CRC {zlib.crc32(self):08x}>"
+
+    __str__ = __repr__
+
+
+def read_uncached(fd):
     """Reads past the kernel's cache, which would hide what the file system holds."""
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-    return zlib.crc32(os.pread(fd, os.fstat(fd).st_size + 1, 0))
+    size = os.fstat(fd).st_size
+    content = os.pread(fd, size + 1, 0)
+    if len(content) < size:
+        # A read stops before a part that cannot be read. Only the next one gives the error.
+        os.pread(fd, size, len(content))
+    return Content(content)
 
 
 def describe(file, content, exact_times=False):
@@ -58,10 +72,10 @@ def describe(file, content, exact_times=False):
     if stat.S_ISREG(status.st_mode):
         facts |= {"size": status.st_size, "names": status.st_nlink}
         if content and is_open:
-            facts["content"] = checksum(file)
+            facts["content"] = read_uncached(file)
         elif content:
             with open(file, "rb") as opened:
-                facts["content"] = checksum(opened.fileno())
+                facts["content"] = read_uncached(opened.fileno())
     return facts
 
 
@@ -166,8 +180,8 @@ class Folder:
         os.removexattr(self.file(file), name)
 
 
-def choose(dice, folder):
-    """An operation for the present state of `folder`. Some are bound to fail."""
+def choose(dice, folder, without=()):
+    """An operation for the present state of `folder`, other than those named in `without`. Some are bound to fail."""
     pick = dice.choice
     entries = list(folder.walk())
     folders = [path for path, is_folder in entries if is_folder]
@@ -182,13 +196,15 @@ def choose(dice, folder):
     length = min(length, LARGEST + 1 - offset)
     seed, attribute = dice.randrange(10**6), "user." + pick("xy")
     removing = 3 if len(entries) < ENTRIES else 20
+    filled = [path for path in folders if any(inner.startswith(path + "/") for inner, _ in entries)]
     choices = [
-        (5, ("mkdir", new)),
+        (5 if len(folders) > 2 else 20, ("mkdir", new)),
         (1, ("symlink", new, pick([1, 40]))),
         (removing, ("rmdir", pick(folders + [old]))),
         (removing, ("unlink", old)),
         (12, ("rename", old, pick([new, new, other]), pick([0, 0, 0, NOREPLACE]))),
-        (5, ("truncate", file, offset)),
+        (12 if filled else 0, ("rename", pick(filled or [old]), pick([new, pick(NAMES)]), 0)),
+        (5, ("truncate", file, pick([offset, offset, size // 2]))),
         (2, ("chmod", file, 0o700 | dice.randrange(0o100))),
         (1, ("chown", file, pick([-1, 0, 1000]), pick([-1, 0, 100]))),
         (3, ("touch", file, pick([0, dice.randrange(-RECENT_NS, RECENT_NS)]))),
@@ -207,5 +223,5 @@ def choose(dice, folder):
     else:
         flags = pick([0, os.O_CREAT, os.O_CREAT, os.O_CREAT | os.O_EXCL, os.O_CREAT | os.O_TRUNC])
         choices.append((120, ("open", handle, pick([old, new]), flags)))
-    weights, operations = zip(*choices)
+    weights, operations = zip(*(choice for choice in choices if choice[1][0] not in without))
     return dice.choices(operations, weights)[0]

@@ -3,7 +3,15 @@ source "$cases/mount.bash"
 
 case_a_killed_mount_loses_no_finished_call() {
     vault
-    trial killed 3 600
+    second_device
+    trial killed 3 180
+}
+
+case_random_operations_outlast_a_full_disk() {
+    home_in_memory
+    vault
+    second_device
+    trial full 1 60
 }
 
 case_the_staging_is_private_but_not_encrypted() {

@@ -5,6 +5,7 @@ seeds() { seq "${MOUNT_SEED:-1}" $((${MOUNT_SEED:-1} + ${MOUNT_ROUNDS:-1} - 1));
 
 case_many_random_operations() {
     vault
+    second_device
     for seed in $(seeds); do
         trial watched "$seed" 1000
         trial cold "$seed" 1000
@@ -19,7 +20,28 @@ case_many_travels() {
 
 case_many_kills() {
     vault
+    second_device
     for seed in $(seeds); do trial killed "$seed" 1000; done
+}
+
+case_many_power_cuts() {
+    home_on_image
+    vault
+    second_device
+    for seed in $(seeds); do trial cut "$seed" 240; done
+}
+
+case_many_full_disks() {
+    home_in_memory
+    vault
+    second_device
+    for seed in $(seeds); do trial full "$seed" 600; done
+}
+
+case_many_uploads_by_other_processes() {
+    vault
+    second_device
+    for seed in $(seeds); do trial uploaded "$seed" 180; done
 }
 
 case_many_commits_of_four_writers() {
