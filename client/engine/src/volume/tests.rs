@@ -292,8 +292,31 @@ async fn only_what_is_lost_of_a_folder_gives_an_error() {
         assert_eq!(offset, 0, "one reply has room for all names, whichever nodes it must fetch");
     }
     assert!(names.contains(&"150".into()), "{names:?}");
+}
 
+#[tokio::test]
+async fn the_rename_of_a_damaged_folder_holds_back_no_upload() {
+    let setup = Setup::new().await;
+    let first = volume_of(&setup.device).await;
+    first.with(|view| view.create(&new(TOP, "photos", Kind::Dir))).await.unwrap();
+    for number in 0..1000 {
+        first.save(&format!("photos/{number:03}"), &[7; 100]).await;
+    }
+    first.flush().await.unwrap();
+    let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
+    let lost = Vec::from_iter(nodes().flat_map(|node| Vec::from_iter(node.shards.keys().copied())));
+    // This stores the first and the last tree node anew.
+    for path in ["photos/000", "photos/999"] {
+        first.save(path, b"new").await;
+    }
+    first.flush().await.unwrap();
+    nodes().for_each(|mut node| node.shards.retain(|at, _| !lost.contains(at)));
+
+    let (other, _home) = Setup::device(&setup.world, 9).await;
+    let mount = volume_of(&other).await;
     mount.rename("photos", "trips").await;
     mount.flush().await.unwrap();
-    assert_eq!(mount.read(mount.file("trips/150").await, None, 0..9).await.unwrap(), "new");
+    for path in ["photos/999", "trips/000", "trips/999"] {
+        assert_eq!(mount.read(mount.file(path).await, None, 0..9).await.unwrap(), "new");
+    }
 }

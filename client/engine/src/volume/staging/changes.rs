@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::Frozen;
 use super::draft::{Draft, Fill, Metadata, Version};
+use super::folder_move::FolderMove;
 use super::journal::Data;
-use super::moves::FolderMove;
 use crate::file_group::FileGroup;
 
 /// Memory that a change, a draft and an extent take, roughly, in bytes.

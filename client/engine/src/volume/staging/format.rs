@@ -1,5 +1,6 @@
 //! The bytes of the journal's records and of the files `state` and `sent`. Layout: LOCAL-STATE.md, "Staging".
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,9 +8,8 @@ use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 
 use super::changes::{Change, Changes, Record};
 use super::draft::{Draft, Extent, Fill, Metadata, Origin, Version};
+use super::folder_move::FolderMove;
 use super::journal::{Frame, Journal, POSITION_LIMIT};
-use super::moves::FolderMove;
-use super::sent::{self, Sent};
 use crate::vault::entry::{ENTRY_LIMIT, Entry};
 use crate::vault::pointer::{Anywhere, StripeRef};
 
@@ -24,6 +24,9 @@ const BASE: u8 = 5;
 const SET_UNFINISHED: u8 = 6;
 const FINISH: u8 = 7;
 const MOVE: u8 = 8;
+
+/// The versions that commits have sent, by key, each with the journal's position that it shows.
+pub(super) type Sent = BTreeMap<Bytes, Vec<(Version, u64)>>;
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -128,7 +131,7 @@ pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
     let keys_at = if *format >= 2 { position(input)? } else { 0 };
     let mut sent = Sent::new();
     while input.left() > 0 {
-        sent::note(&mut sent, key(input)?, version(input)?, position(input)?);
+        sent.entry(key(input)?).or_default().push((version(input)?, position(input)?));
     }
     Ok((keys_at, sent))
 }

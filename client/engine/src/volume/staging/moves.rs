@@ -3,67 +3,19 @@
 //! Unlike a change, a move must not be committed twice: after `mv a b; mkdir a`, that would move the new folder too. So
 //! the staging notes each commit that carries moves before it is sent, and a state that includes one has those moves.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use potluck_proto::sync::Mutex;
 
 use super::changes::Record;
 use super::disk::Disk;
+use super::folder_move::FolderMove;
 use super::{Frozen, Put, Staging};
-use crate::file_group::FileGroup;
 use crate::session::{CommitStamp, State};
-use crate::vault::entry::Entry;
-use crate::vault::merge::{Side, UNKNOWN_WRITER, copy_name};
-use crate::vault::path;
 
 /// The ending of the empty file that notes an attempt. An empty file fits on a full disk.
 const ATTEMPT: &str = ".moved";
-
-/// The rename of a folder. Both keys are as the mount showed them at that moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::volume) struct FolderMove {
-    pub(in crate::volume) source: Bytes,
-    pub(in crate::volume) target: Bytes,
-    /// False if the folder has only ever been in the staging. Another writer's folder of that name then stays.
-    pub(in crate::volume) moves_stored: bool,
-    /// In milliseconds since 1970.
-    pub(in crate::volume) time_ms: u64,
-    /// The position of its frame.
-    pub(in crate::volume) position: u64,
-}
-
-impl FolderMove {
-    /// A key after the move.
-    pub(in crate::volume) fn follow(&self, key: Bytes) -> Bytes {
-        match key.strip_prefix(&self.source[..]) {
-            Some(rest) => [&self.target, rest].concat().into(),
-            None => key,
-        }
-    }
-
-    pub(in crate::volume) fn follow_group(&self, group: &FileGroup) -> FileGroup {
-        group.at(self.follow(group.root().clone()))
-    }
-
-    pub(in crate::volume) fn rekey<V>(&self, map: &mut BTreeMap<Bytes, V>) {
-        let moved = Vec::from_iter(map.extract_if(path::range_of(&self.source), |_, _| true));
-        map.extend(moved.into_iter().map(|(key, value)| (self.follow(key), value)));
-    }
-
-    pub(in crate::volume) fn rekey_set(&self, set: &mut BTreeSet<Bytes>) {
-        let moved = Vec::from_iter(set.extract_if(path::range_of(&self.source), |_| true));
-        set.extend(moved.into_iter().map(|key| self.follow(key)));
-    }
-
-    /// A name for what another writer has at the target.
-    pub(in crate::volume) fn conflict_name(&self, number: u64) -> Bytes {
-        let side = Side { files: None, device: UNKNOWN_WRITER.into(), time_ms: self.time_ms };
-        copy_name(&self.target, &Entry::dir(), &side, number)
-    }
-}
 
 /// A commit that has the moves before a position of the journal.
 #[derive(Debug, Clone, Copy)]

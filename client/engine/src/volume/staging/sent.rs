@@ -2,16 +2,14 @@
 //!
 //! After a crash or a timeout, the vault may or may not have those versions. They must not count as another device's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 
 use bytes::Bytes;
 
+use super::format::Sent;
 use super::{Change, Frozen, SENT, Staging, Version, format};
 use crate::session::home::is_full;
-
-/// The versions by key, each with the journal's position that it shows.
-pub(super) type Sent = BTreeMap<Bytes, Vec<(Version, u64)>>;
 
 /// Comes before the key of an unpublished upload in [`Sent`]. No file's key begins with it.
 const UNPUBLISHED: &[u8] = b"\0";
@@ -21,14 +19,8 @@ pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
     [UNPUBLISHED, record].concat().into()
 }
 
-pub(super) fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
+fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
     sent.get(key)?.iter().find(|(other, _)| *other == version).map(|(_, position)| *position)
-}
-
-pub(super) fn note(sent: &mut Sent, key: Bytes, version: Version, position: u64) {
-    if position_of(sent, &key, version).is_none() {
-        sent.entry(key).or_default().push((version, position));
-    }
 }
 
 impl Frozen {
@@ -65,7 +57,9 @@ impl Staging {
     ) -> impl FnOnce() -> io::Result<()> + use<> {
         self.sent.clone_from(&frozen.sent);
         for (key, version) in versions {
-            note(&mut self.sent, key, version, frozen.position);
+            if !self.has_sent(&key, version) {
+                self.sent.entry(key).or_default().push((version, frozen.position));
+            }
         }
         let bytes = format::put_sent(frozen.position, &self.sent);
         self.rekey_sent(frozen.position);
