@@ -169,7 +169,8 @@ case_a_bad_sector_without_parity_costs_only_the_files_that_it_touches() {
     says 'left out: .*\.odt'
     local count lost
     count=$(intact back)
-    ((count >= 97 && count < 100))
+    ((count >= 97))
+    ((count < 100))
     ends 3 potluck dump latest "$here/f/letters" --target letters.tar
     says 'left out: .*\.odt'
     mkdir unpacked && tar -xf letters.tar -C unpacked

@@ -268,7 +268,7 @@ case_erasing_covers_the_changes_that_a_mount_has_left() {
     vault
     noise 600k | potluck put - secret
     mounted m --limit-upload 50kB
-    { echo password && noise 2M; } >>m/secret
+    { echo password; noise 2M; } >>m/secret
     echo kept >m/other
     killed m
     before=$(du -sk node1 | cut -f 1)

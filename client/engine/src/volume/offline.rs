@@ -1,4 +1,4 @@
-//! Keeps the names of all present files on this computer, so that any folder can be used without the line. It also
+//! Keeps the names of all live files on this computer, so that any folder can be used offline. It also
 //! pins the state that the staged changes were made on.
 
 use std::time::Duration;

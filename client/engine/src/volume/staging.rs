@@ -356,7 +356,7 @@ impl Staging {
 
     /// The heads of the state that the changes were made on, if there are changes and those are known.
     pub(super) fn base(&self) -> Option<&Bytes> {
-        self.changes.base.as_ref().filter(|_| !self.changes().is_empty())
+        self.changes.base_in_use()
     }
 
     /// Notes the heads of the state that further changes are made on.

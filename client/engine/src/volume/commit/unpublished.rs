@@ -36,7 +36,7 @@ impl Preparing<'_> {
         let mut added = Vec::new();
         let mut still_needed = BTreeSet::new();
         for (key, change) in &frozen.changes {
-            let held = change.draft.as_ref().filter(|_| self.commit.held.contains(key));
+            let held = if self.commit.held.contains(key) { change.draft.as_ref() } else { None };
             for draft in held.into_iter().chain(&change.unfinished) {
                 let is_due = draft.has_data() && !self.commit.stuck.contains(key);
                 let record = if is_due { self.upload_draft(key, draft).await? } else { None };

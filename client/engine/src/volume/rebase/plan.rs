@@ -49,7 +49,9 @@ impl RebasePlan {
             if !group.members_in(view.changes()).is_empty() {
                 staged.extend(pins.into_iter().map(|pin| (pin.key.clone(), pin)));
             } else if view.is_open_group(&group) {
-                pins.into_iter().for_each(|pin| view.retain(pin));
+                for pin in pins {
+                    view.retain(pin);
+                }
             }
         }
         staged.extend(self.rescued.into_iter().map(|put| (put.key.clone(), put)));

@@ -146,6 +146,11 @@ impl Changes {
         Some(())
     }
 
+    /// The base, if any change lies on it.
+    pub(super) fn base_in_use(&self) -> Option<&Bytes> {
+        if self.by_key.is_empty() { None } else { self.base.as_ref() }
+    }
+
     fn update(&mut self, key: &[u8], made: u64, update: impl FnOnce(&mut Change)) -> Option<()> {
         let change = self.by_key.get_mut(key)?;
         self.bytes -= change.bytes();

@@ -79,8 +79,7 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
 pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
     sealed(|out| {
         out.varint(position);
-        let base = changes.base.as_ref().filter(|_| !changes.by_key.is_empty());
-        put_optional(out, base, |out, heads| _ = out.bytes(heads));
+        put_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
         out.varint(changes.moves.len() as u64);
         for step in &changes.moves {
             put_move(out.bytes(&step.source).varint(step.position), step);

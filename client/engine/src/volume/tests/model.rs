@@ -239,7 +239,9 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_publish
         }
         let published = stored(&setup.device).await;
         assert!(moments.contains(&published), "{:?} is no moment since {:?}", sizes(&published), sizes(&moments[0]));
-        if let Some(killed) = image.filter(|_| rng.random()) {
+        if let Some(killed) = image
+            && rng.random()
+        {
             (folder, model) = killed;
             mount = volume(&setup.device, folder.path()).await;
             assert_same(&take_conflict_copies(&mount).await, &model.kill());
