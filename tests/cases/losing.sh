@@ -173,7 +173,8 @@ case_a_bad_sector_without_parity_costs_only_the_files_that_it_touches() {
     ((count < 100))
     ends 3 potluck dump latest "$here/f/letters" --target letters.tar
     says 'left out: .*\.odt'
-    mkdir unpacked && tar -xf letters.tar -C unpacked
+    mkdir unpacked
+    tar -xf letters.tar -C unpacked
     same "$(intact "unpacked$here/f/letters")" "$count"
     ends 6 potluck check --read-data
     same "$(grep -c '\.odt (in' "$here.said")" $((100 - count))
