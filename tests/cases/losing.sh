@@ -203,6 +203,7 @@ case_the_mount_and_the_gateway_give_the_intact_parts_of_a_damaged_file() {
     # The sector spoils at most two chunks. Each megabyte is right, or fails.
     local part good=()
     key all
+    # shellcheck disable=SC2119 # It needs no flags.
     serve
     for part in $(seq 0 11); do
         dd if=f/film of=stored bs=1M skip="$part" count=1 status=none

@@ -114,7 +114,8 @@ case_after_finds_no_file_open_when_a_slow_upload_is_cut_off() {
     profile "limit-upload = '50kB'" "after = 'ls -l /proc/\$PPID/fd >open'"
     echo "stop-timeout = '1s'" >>profile.toml
     ending potluck run profile.toml >ended &
-    eventually eval 'ls -l "/proc/$(<pid)/fd" | grep f/film'
+    has_film_open() { [[ $(readlink "/proc/$(<pid)/fd/"*) == *f/film* ]]; }
+    eventually has_film_open
     kill "$(<pid)"
     wait $!
     same "$(<ended)" SIGTERM
