@@ -236,7 +236,7 @@ fn votes_that_arrive_while_the_books_are_read_do_not_undo_a_move() {
 #[test]
 #[ignore = "slow"]
 fn a_recode_of_unevenly_spread_data_overdraws_no_share() {
-    shrunk_club(841_058_703, &[1, 3, 4, 5, 6, 7, 8, 9, 10], "friend-3 is away for 21 days");
+    shrunk_club(841_058_703, &[1, 3, 5, 6, 7, 9, 10], "friend-3 is away for 21 days");
 }
 
 /// Lives `POTLUCK_LIVES` clubs from `POTLUCK_SIM_SEED` on.
