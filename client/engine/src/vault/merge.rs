@@ -5,7 +5,7 @@
 //! with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other side has
 //! changed something in it. Nothing that either side wrote is lost.
 //!
-//! A [file group](crate::file_group) comes from one side as a whole. An edit of a file that the other side has renamed
+//! A file group comes from one side as a whole. An edit of a file that the other side has renamed
 //! stays under the old name, and is reported as a conflict with the new one.
 //!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges

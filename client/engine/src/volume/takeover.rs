@@ -2,7 +2,7 @@
 //!
 //! The old vault is out of reach, and the new one has other keys, so no version or chunk can be compared. Instead, the
 //! mount's view is compared with its base, and the differences are applied to the new vault by
-//! [file group](crate::file_group). A move keeps sizes, times and attributes. So as in a backup, a file counts as
+//! file group. A move keeps sizes, times and attributes. So as in a backup, a file counts as
 //! unchanged if those are. A group that has changed in the new vault stays, and the mount's becomes a conflict copy.
 
 mod contents;

@@ -296,7 +296,7 @@ pub struct RecordHeader {
     /// k siblings were once proved to exist.
     pub complete: bool,
     /// For `Delete`: the shard is damaged, and its record is kept for its intact blocks. For `Shard`: a copy of such a
-    /// record, whose `payload` is its [`damaged_digest`].
+    /// record, whose `payload` is its `damaged_digest`.
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<Trashed>,
