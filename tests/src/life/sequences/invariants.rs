@@ -70,7 +70,7 @@ impl ContentLedger {
 pub(super) struct ObservedMerge<'a> {
     pub(super) base: &'a FileSet,
     pub(super) sides: [&'a FileSet; 2],
-    /// The paths of the conflicts that a mount has reported.
+    /// Both names of each conflict that a mount has reported.
     pub(super) reported: &'a [String],
 }
 

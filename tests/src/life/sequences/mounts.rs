@@ -55,7 +55,7 @@ async fn as_process<T>(
 }
 
 /// Mounts, makes the changes, and unmounts. Online, that uploads them with all that earlier mounts have left.
-/// Returns the paths of the conflicts that the mount has reported.
+/// Returns both names of each conflict that the mount has reported.
 pub(super) async fn mount(
     desk: &Desk,
     device: &Device,
@@ -88,7 +88,7 @@ pub(super) async fn mount(
         while let Ok(event) = events.try_recv() {
             tracing::info!(device.host, ?event);
             if let Event::Conflict(conflict) = event {
-                conflicts.push(String::from_utf8_lossy(&conflict.path).into_owned());
+                conflicts.extend([conflict.path, conflict.copy].map(|name| String::from_utf8_lossy(&name).into_owned()));
             }
         }
         anyhow::Ok(conflicts)
