@@ -8,6 +8,9 @@ use potluck_proto::durable;
 
 use crate::os::FileAt;
 
+/// Copying up to this many bytes costs less than a second system call.
+const COPY_LIMIT: usize = 32 << 10;
+
 /// One folder.
 pub(super) trait Disk: Send + Sync {
     fn names(&self) -> io::Result<Vec<String>>;
@@ -107,7 +110,11 @@ impl DiskFile for File {
     }
 
     fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
-        let written = self.write_all_at(head, end).and_then(|()| self.write_all_at(data, end + head.len() as u64));
+        let written = if data.len() <= COPY_LIMIT {
+            self.write_all_at(&[head, data].concat(), end)
+        } else {
+            self.write_all_at(head, end).and_then(|()| self.write_all_at(data, end + head.len() as u64))
+        };
         // If this fails too, the half frame stays, and its checksum gives it away.
         written.inspect_err(|_| _ = self.set_len(end))
     }
