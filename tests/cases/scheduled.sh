@@ -107,6 +107,9 @@ case_deletions_are_named_and_a_deleted_vault_is_no_yes() {
     # This vault never had a snapshot.
     export POTLUCK_HOME=$here/other
     potluck vault create -q --token "$(potluck node invite --data node1 --vault)" --sheet other.txt --no-passphrase
+    # A prune alone does not show that it ever had data.
+    potluck prune
+    tells 8 'Careful: this computer has no backup yet'
     potluck put f/a a
     potluck vault delete --yes
     tells 8 'Careful: everything in this vault has been deleted'

@@ -9,6 +9,7 @@ mod guard;
 mod local;
 mod newcomers;
 pub(super) mod outlook;
+mod past_data;
 mod reports;
 pub(super) mod room_loss;
 mod waits;
@@ -224,9 +225,17 @@ impl Status {
             // A backup replaces its own incomplete snapshots.
             self.forgotten = Some(forgotten.iter().filter(|kept| kept.snapshot.complete).count() as u64);
         }
-        // A new vault is empty too, but has never been pruned.
-        let had_data = self.forgotten > Some(0) || state.sweep != Some(Digest::default());
-        if had_data && state.files == 0 && !state.lacks_commits() && self.last_backup().is_none() {
+        let is_empty = state.files == 0 && self.last_backup().is_none();
+        let has_forgotten = self.forgotten > Some(0);
+        if !is_empty || has_forgotten {
+            past_data::remember(session);
+        }
+        if !is_empty || state.lacks_commits() {
+            return;
+        }
+        let was_pruned = state.sweep != Some(Digest::default());
+        let has_held_data = tokio::time::timeout(DELETIONS_DEADLINE, past_data::has_held_data(session));
+        if has_forgotten || (was_pruned && has_held_data.await == Ok(true)) {
             self.faults.push(StateFault::Emptied);
         }
     }

@@ -1,0 +1,37 @@
+//! Tells a vault that has been emptied from one that has never held anything. Both may have been pruned.
+
+use serde::{Deserialize, Serialize};
+
+use crate::session::{Session, StateFile};
+
+/// Outlasts the history that the nodes keep.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct PastData {
+    has_held_data: bool,
+}
+
+impl StateFile for PastData {
+    const NAME: &str = "past-data.json";
+    const IS_DECISION: bool = false;
+}
+
+/// Remembers that the vault holds or has held files or snapshots.
+pub(super) fn remember(session: &Session) {
+    if let Err(error) = session.folder().change_state(|past: &mut PastData| past.has_held_data = true) {
+        tracing::debug!(%error, "cannot note that the vault has data");
+    }
+}
+
+/// Whether this computer has seen data in the vault, or the vault's history shows live files.
+pub(super) async fn has_held_data(session: &Session) -> bool {
+    if session.folder().read_state::<PastData>().is_some_and(|past| past.has_held_data) {
+        return true;
+    }
+    let past = session.past().await.with_catalog();
+    let commits = past.moments().iter().filter(|moment| !moment.is_guests()).collect();
+    let had_files = past.states(commits).await.iter().any(|state| state.files > 0);
+    if had_files {
+        remember(session);
+    }
+    had_files
+}
