@@ -82,7 +82,7 @@ case_a_pause_stops_a_running_backup_which_then_goes_on() {
     founds --no-backup --limit-upload 100kB
     head -c 30M /dev/urandom >Photos/film
     potluck agent now
-    eventually logs 'has read'
+    eventually logs 'is at work, with [1-9].* done'
     same "$(ionice -p "$(pgrep -P "$(pid)" -f "agent work")")" idle
     potluck pause
     eventually logs 'put off.*is paused'

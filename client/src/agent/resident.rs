@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use jiff::tz::TimeZone;
 use potluck_engine::agent::Told;
-use potluck_engine::nightly::{AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, awaits_friends};
+use potluck_engine::nightly::{
+    AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, awaits_friends,
+};
 use potluck_engine::recovery::Recovery;
 use potluck_proto::durable;
 use tokio::task::JoinHandle;
@@ -183,9 +185,14 @@ impl Keeper {
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let is_recovering = Recovery::is_pending(&self.vault);
+        if let Err(error) = SelectionLog::ensure_baseline(&self.vault, now_ms) {
+            tracing::debug!(%error, "the selected folders cannot be noted");
+        }
+        let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
         let next = |mut how: Circumstances| {
             how.is_recovering = is_recovering;
             how.spreadable_ms = told.spreadable_ms;
+            how.selection_changed_ms = selection_changed_ms;
             Next::at(now_ms, &TimeZone::system(), &settings, &journal, how)
         };
         let is_due = next(Circumstances::default()).due_ms <= now_ms && self.work.has_rested();

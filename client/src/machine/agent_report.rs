@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 use potluck_engine::agent::{AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
-use potluck_engine::nightly::add_gaps;
+use potluck_engine::nightly::{SelectionLog, add_gaps};
 use potluck_engine::recovery::Recovery;
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,7 @@ impl Report {
         let (folder, journal) = (AgentFolder::beside(vault), Journal::read(vault));
         let mut how = Circumstances::default();
         how.is_recovering = Recovery::is_pending(vault);
+        how.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
         Ok(Some(Self {
             next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, how).start_ms,
             // Its next run says why that cannot be read.
@@ -111,7 +112,7 @@ impl Report {
                         format!("brings your files back: {done} of {total}")
                     }
                     None => {
-                        bytes.map_or("is at work".into(), |it| format!("is at work, and has read {}", human::size(it)))
+                        bytes.map_or("is at work".into(), |it| format!("is at work, with {} done", human::size(it)))
                     }
                 }
             }

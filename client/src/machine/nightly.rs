@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use potluck_engine::nightly::{News, Profile, ProfileError, Record, Settings};
+use potluck_engine::nightly::{News, Profile, ProfileError, Record, SelectionLog, Settings};
 use potluck_proto::human::ByteSize;
 use toml::Table;
 
@@ -168,8 +168,12 @@ impl Nightly {
     /// Writes the profile. Its folders are also the default of the next `join`. The caches and the `secrets` inside
     /// them are left out, because this device reads its snapshots without a passphrase. A profile with several backups
     /// keeps its folders: the set-up has refused others.
+    ///
+    /// The set-up decides whether a backup follows, so the agent starts none because of this change.
     pub(crate) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
+        const UNNOTED: &str = "the selected folders cannot be noted";
         let mut profile = Profile::nightly(&self.vault)?;
+        SelectionLog::ensure_baseline(&self.vault, super::now_ms()).map_err(step(UNNOTED))?;
         if !profile.is_changed_by_hand() {
             set_folders(&mut profile, folders, secrets)?;
         }
@@ -178,6 +182,7 @@ impl Nightly {
                 profile.set_option(key, &ByteSize(limit).to_string())?;
             }
         }
+        SelectionLog::note_started(&self.vault, &profile).map_err(step(UNNOTED))?;
         Ok(profile.save()?)
     }
 

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use potluck_engine::health::LocalFacts;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, speed_limit, unattended};
+use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::paths::as_stored;
 use crate::archive::{PathKind, Pattern, Patterns, Source};
+use crate::machine::now_ms;
 use crate::os::{self, names};
 use crate::session::VaultFolder;
 
@@ -117,6 +118,7 @@ impl Selection {
             }
             profile.set_option(key, speed)?;
         }
+        SelectionLog::ensure_baseline(vault, now_ms())?;
         Ok(profile.save()?)
     }
 }

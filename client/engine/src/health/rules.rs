@@ -21,7 +21,7 @@ use crate::session::home::DEFAULT_VAULT;
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
 /// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 23] = [
+const RULES: [(Witness, Rule); 24] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::remarks),
@@ -37,6 +37,7 @@ const RULES: [(Witness, Rule); 23] = [
     (Witness::Vault, stored::room),
     (Witness::Vault, computers::all),
     (Witness::Vault, computers::unsaved),
+    (Witness::Vault, backups::new_folders),
     (Witness::Vault, backups::conflicts),
     (Witness::Vault, reminders::club),
     (Witness::Vault, club::machines),

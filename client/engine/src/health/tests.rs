@@ -272,6 +272,14 @@ fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
 }
 
 #[test]
+fn a_newly_selected_folder_without_a_backup_is_no_yes_and_no_notice_names_it() {
+    let mut facts = healthy();
+    facts.computer.as_mut().unwrap().unsaved_folders.push("/secret".into());
+    assert_eq!(facts.answer().text, "Careful: the newly selected folder has no backup yet: /secret.");
+    assert!(!facts.problems()[0].notice().contains("secret"));
+}
+
+#[test]
 fn a_problem_improves_no_answer() {
     for (kind, answer) in [(Kind::No, Answer::No), (Kind::Unknown, Answer::Unknown)] {
         let mut facts = Status { is_gateway_down: true, ..troubled(kind) };

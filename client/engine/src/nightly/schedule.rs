@@ -19,6 +19,9 @@ const FIRST_RETRY_MS: u64 = MINUTE_MS;
 const UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
 const FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
 
+/// The time between a change of the selection and its backup. Several changes in a row then share one run.
+const SELECTION_DELAY_MS: u64 = 15_000;
+
 /// The first delay before a run repeats a step.
 const FIRST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -62,6 +65,8 @@ pub struct Circumstances {
     pub is_recovering: bool,
     /// Since when data without a spare copy could have one, as friends have joined.
     pub spreadable_ms: Option<u64>,
+    /// When the selection of folders was changed, if that calls for a backup.
+    pub selection_changed_ms: Option<u64>,
 }
 
 /// Why the agent does not work now, even if work is due.
@@ -139,6 +144,10 @@ impl Next {
             Outcome::Unreached => retry(UNREACHED_RETRY_MS),
             Outcome::Failed | Outcome::Unfinished => retry(FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings)),
         };
+        let due_ms = match how.selection_changed_ms {
+            Some(changed_ms) if is_news(changed_ms) => due_ms.min(changed_ms + SELECTION_DELAY_MS),
+            _ => due_ms,
+        };
         let mut times = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|later| due_ms + later);
         Self { due_ms, hold, start_ms: times.find(|ms| is_in_hours(*ms)).unwrap_or(due_ms) }
     }
@@ -161,6 +170,19 @@ fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Sett
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_changed_selection_brings_one_run_forward_but_ends_no_hold() {
+        let changed_ms = 20_000 * DAY_MS + 12 * HOUR_MS;
+        let mut journal = Journal { since_ms: changed_ms - HOUR_MS, ..Journal::default() };
+        let how = Circumstances { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
+        let next = |journal: &_| Next::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &Settings::default(), journal, how);
+        assert_eq!(next(&journal).due_ms, changed_ms + SELECTION_DELAY_MS);
+        assert_eq!(next(&journal).hold, Some(Hold::Metered));
+        journal.begin(changed_ms + SELECTION_DELAY_MS);
+        journal.end(Outcome::Done, 0, changed_ms + MINUTE_MS);
+        assert_eq!(next(&journal).due_ms, changed_ms + 15 * HOUR_MS);
+    }
 
     #[test]
     fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use potluck_engine::nightly::{
-    AgentFile, Done, Ending, Journal, Profile, RunReport, Skip, StepFacts, StepId, StepKind, nightly_vault, to_spread,
-    unattended, waits_for_first_friend,
+    AgentFile, Done, Ending, Journal, Outcome, Profile, RunReport, SelectionLog, Skip, StepFacts, StepId, StepKind,
+    nightly_vault, to_spread, unattended, waits_for_first_friend,
 };
 
 use super::recovering;
@@ -62,7 +62,10 @@ impl ProfileRun<'_> {
             Some((_, vault)) if self.is_agents && !had_nightly(vault) => Profile::nightly(vault)?,
             _ => Profile::load(self.path)?,
         };
-        nightly.iter().for_each(|(_, vault)| self.follow_disks(&mut profile, vault));
+        if let Some((_, vault)) = &nightly {
+            self.follow_disks(&mut profile, vault);
+            self.warn_if_unnoted(SelectionLog::note_started(vault, &profile));
+        }
         let steps = Step::all(&profile, options)?;
         let is_retired = nightly.as_ref().is_some_and(|(_, vault)| Lineage::of(vault).retired.is_some());
         anyhow::ensure!(
@@ -99,6 +102,11 @@ impl ProfileRun<'_> {
             };
             screen.warn(format!("{} is skipped: {why}", kind.name()));
         }
+        if let Some((_, vault)) = &nightly
+            && matches!(report.outcome(), Outcome::Done | Outcome::Partial | Outcome::Crowded)
+        {
+            self.warn_if_unnoted(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
+        }
         let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
         let is_put_off = self.is_agents && report.exit() == ExitCode::Interrupted;
         if has_begun && !is_put_off {
@@ -111,6 +119,13 @@ impl ProfileRun<'_> {
             self.clean_up(command, report);
         }
         Ok(())
+    }
+
+    /// A full disk must not stop the backup.
+    fn warn_if_unnoted(&self, noted: std::io::Result<()>) {
+        if let Err(error) = noted {
+            self.context.screen.warn(format!("cannot note which folders are backed up: {error}"));
+        }
     }
 
     /// Another computer may have undone an erasure. If the vault does not open, the backup will say why.

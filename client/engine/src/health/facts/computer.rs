@@ -1,9 +1,12 @@
 //! The backups of the computer that asks, and what they lack.
 
+use std::path::PathBuf;
+
 use crate::archive::hosts;
+use crate::archive::paths::as_stored;
 use crate::computers::facts::BackupFacts;
 use crate::health::policy::OVERDUE_MS;
-use crate::nightly::Profile;
+use crate::nightly::{Profile, SelectionLog};
 use crate::session::{Choices, ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
@@ -20,6 +23,20 @@ pub struct Computer {
     pub gaps: Gaps,
     /// The member has said that it needs no backup.
     pub restores_only: bool,
+    /// The newly selected folders that no backup has yet.
+    pub(crate) unsaved_folders: Vec<PathBuf>,
+}
+
+/// The folders that were selected after the last nightly backup, unless a recent backup by hand has them.
+fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
+    let vault = session.folder().owners_or_own();
+    let log = SelectionLog::of(&vault);
+    let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(BY_HAND_MS));
+    let by_hand = own.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
+    let covered = Vec::from_iter(by_hand.flat_map(|kept| &kept.snapshot.paths).map(|it| String::from_utf8_lossy(it)));
+    let mut folders = log.unsaved(&vault);
+    folders.retain(|folder| !covered.iter().any(|path| is_within(&as_stored(folder).to_string_lossy(), path)));
+    folders
 }
 
 /// Whether the nightly backup has gone on with other folders, as when one was unticked, or its disk has another path.
@@ -76,6 +93,11 @@ impl Computer {
         let unrecovered = folder.unrecovered();
         gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
         gaps.extend_from_slice(unrecovered.all());
-        Self { backed_up_ms, gaps: choices.apply(&gaps.into_iter().collect()), restores_only: choices.restores_only }
+        Self {
+            backed_up_ms,
+            gaps: choices.apply(&gaps.into_iter().collect()),
+            restores_only: choices.restores_only,
+            unsaved_folders: unsaved_folders(session, &own),
+        }
     }
 }

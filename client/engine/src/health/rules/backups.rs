@@ -130,6 +130,33 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     }
 }
 
+/// The nightly backup's selection has folders that no backup has yet.
+pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
+    let Some(folders) = facts.computer.as_ref().map(|computer| &computer.unsaved_folders) else { return };
+    let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly) else { return };
+    if folders.is_empty() || list.has(&[ProblemKind::Unsaved]) {
+        return;
+    }
+    let mut names = Vec::from_iter(folders.iter().take(NAMED).map(|folder| human::path(folder))).join(", ");
+    if folders.len() > NAMED {
+        names += &format!(" and {} more", folders.len() - NAMED);
+    }
+    let what = if folders.len() == 1 { "newly selected folder has" } else { "newly selected folders have" };
+    let problem = list
+        .add(ProblemKind::Unsaved, format!("the {what} no backup yet: {names}"))
+        .plainly(format!("The {what} no backup yet: {names}."))
+        .discreetly(format!("The {what} no backup yet."));
+    let advice = match facts.local.hold {
+        _ if facts.local.is_working => "A backup is running.".into(),
+        Some(hold) => format!("Potluck waits for {}.", hold.text()),
+        None => "The next backup includes the new selection.".into(),
+    };
+    problem.then(&advice).advise(advice);
+    if !facts.local.is_working {
+        problem.offer(run(job));
+    }
+}
+
 /// The vault knows the gaps of all backups. The journal has those of the agent's last one, and when they grew.
 pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
