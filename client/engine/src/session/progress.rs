@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Progress {
     /// Files done.
     pub files: AtomicU64,
-    /// Bytes of plaintext read.
+    /// Bytes of plaintext that were read, and then packed or found to be stored already.
     pub bytes_read: AtomicU64,
     /// Bytes of plaintext that the vault did not have yet, as far as this upload knows.
     pub bytes_new: AtomicU64,

@@ -63,7 +63,9 @@ struct Transfer {
     traffic: u64,
     /// The current activity, if it is not the transfer itself.
     note: String,
-    /// Bytes done at the last sample.
+    /// Bytes read at the last sample.
+    read: u64,
+    /// Those of them that are uploaded, or need no upload.
     done: u64,
     /// Bytes sent at the last sample.
     sent: u64,
@@ -84,8 +86,48 @@ fn weight(time: Duration, age: Duration) -> f64 {
     (1.0 - (-time / MEMORY.as_secs_f64()).exp()).max(time / age)
 }
 
+/// The counters at one moment.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    /// Bytes of files that were read.
+    read: u64,
+    /// Those of them that have to be uploaded.
+    new: u64,
+    shards: Look,
+    /// The session's total traffic in bytes.
+    traffic: u64,
+}
+
 impl Transfer {
-    /// Records a sample taken `time` after the last one.
+    /// Reads the counters. Without any, the bar's `position` counts.
+    fn sample(&self, position: u64) -> Sample {
+        let (Some(progress), Some(session)) = (&self.progress, &self.session) else {
+            return Sample { read: position, ..Sample::default() };
+        };
+        Sample {
+            read: progress.bytes_read.load(Ordering::Relaxed),
+            new: progress.bytes_new.load(Ordering::Relaxed),
+            shards: Look {
+                sent: progress.bytes_sent.load(Ordering::Relaxed),
+                waiting: progress.bytes_waiting.load(Ordering::Relaxed),
+                putting: session.cluster().is_putting(),
+            },
+            traffic: session.traffic(),
+        }
+    }
+
+    /// Records a sample taken `time` after the last one. Bytes that still wait for their upload are not done.
+    fn record(&mut self, sample: Sample, time: Duration) {
+        self.backlog.step(sample.shards, sample.traffic.saturating_sub(self.traffic), time);
+        let unsent = (sample.new as f64 * self.backlog.unsent_share()) as u64;
+        // The estimate may fall, but only a new pass may move the bar back.
+        let done = sample.read.saturating_sub(unsent).max(self.done).min(sample.read);
+        self.read = sample.read;
+        self.step(done, sample.shards.sent, time);
+        self.hear(sample.traffic, time);
+    }
+
+    /// Updates the speed.
     fn step(&mut self, done: u64, sent: u64, time: Duration) {
         let moved = (done, sent) != (self.done, self.sent);
         self.still = if moved { Duration::ZERO } else { self.still + time };
@@ -115,9 +157,9 @@ impl Transfer {
 
     /// The estimated time until both reading and sending end.
     fn left(&self, total: u64) -> Option<Duration> {
-        let unread = total.saturating_sub(self.done) as f64;
+        let unread = total.saturating_sub(self.read) as f64;
         let reading = (unread > 0.0).then(|| unread / self.speed());
-        let left = reading.into_iter().chain(self.backlog.left(unread / self.done.max(1) as f64)).reduce(f64::max)?;
+        let left = reading.into_iter().chain(self.backlog.left(unread / self.read.max(1) as f64)).reduce(f64::max)?;
         let known = self.age >= FORETOLD && total > 0 && left.is_finite();
         known.then(|| Duration::from_secs_f64(left.clamp(0.0, 1e9)))
     }
@@ -131,7 +173,7 @@ impl Transfer {
         let left = self.left(total).map(|left| format!("{} left", rough(left)));
         if !self.note.is_empty() {
             parts.push(self.note.clone());
-            parts.extend(left.filter(|_| self.done >= total && self.still < PATIENCE));
+            parts.extend(left.filter(|_| self.read >= total && self.still < PATIENCE));
         } else if self.still >= PATIENCE {
             parts.push("waiting for nodes".into());
         } else {
@@ -142,8 +184,7 @@ impl Transfer {
             parts.push(format!("{} sent", human::size(self.sent)));
             let (files, new) = (progress.files.load(Ordering::Relaxed), progress.bytes_new.load(Ordering::Relaxed));
             parts.extend((files > 0).then(|| human::count(files, "file")));
-            // Reading is a little ahead.
-            let known = 100 * self.done.saturating_sub(new) / self.done.max(1);
+            let known = 100 * self.read.saturating_sub(new) / self.read.max(1);
             parts.extend((new > 0).then(|| format!("{known} % there already")));
         }
         let mut line = String::new();
@@ -224,30 +265,20 @@ impl Meter {
             loop {
                 ticks.tick().await;
                 let mut transfer = transfer.lock();
-                let (mut done, mut sent, mut waiting) = (bar.position(), 0, 0);
+                let sample = transfer.sample(bar.position());
+                let now = Instant::now();
+                transfer.record(sample, now - std::mem::replace(&mut last, now));
                 if let Some(progress) = &transfer.progress {
-                    done = progress.bytes_read.load(Ordering::Relaxed);
-                    sent = progress.bytes_sent.load(Ordering::Relaxed);
-                    waiting = progress.bytes_waiting.load(Ordering::Relaxed);
                     // A prune or a check learns its size on the way.
                     if let (None, total @ 1..) = (bar.length(), progress.total.load(Ordering::Relaxed)) {
                         bar.set_length(total);
                         set_form(&bar, WITH_BAR);
                     }
                     // A file may have grown since it was measured.
-                    if bar.length().is_some_and(|total| done > total) {
-                        bar.set_length(done);
+                    if bar.length().is_some_and(|total| sample.read > total) {
+                        bar.set_length(sample.read);
                     }
-                    bar.set_position(done);
-                }
-                let now = Instant::now();
-                let time = now - std::mem::replace(&mut last, now);
-                transfer.step(done, sent, time);
-                if let Some(session) = &transfer.session {
-                    let (traffic, putting) = (session.traffic(), session.cluster().is_putting());
-                    let more = traffic.saturating_sub(transfer.traffic);
-                    transfer.backlog.step(Look { sent, waiting, putting }, more, time);
-                    transfer.hear(traffic, time);
+                    bar.set_position(transfer.done);
                 }
                 let total = bar.length().unwrap_or(0);
                 if screen.reports() {
@@ -343,7 +374,8 @@ mod tests {
         transfer.step(0, 0, TICK);
         assert_eq!(transfer.line(total, ROOM), "0 B of 105 GB  0.0 MB/s  0 B sent", "no end is foretold yet");
         for tick in 1..=600 {
-            transfer.step(tick * 12_000_000, tick * 23_000_000, TICK);
+            let shards = Look { sent: tick * 23_000_000, ..Look::default() };
+            transfer.record(Sample { read: tick * 12_000_000, shards, ..Sample::default() }, TICK);
             let line = transfer.line(total, ROOM);
             assert!(line.len() <= ROOM && line.contains("sent"), "{line}");
             assert_eq!(line.contains("left"), tick >= 9, "{line}");
@@ -377,15 +409,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_and_not_sent_is_time_left() {
+    fn what_is_read_and_not_sent_is_time_left_and_not_done() {
         let (mut transfer, total) = (Transfer::default(), 40_000_000);
         // All is read at once, and twice as much leaves in 20 seconds.
+        let shards = Look { sent: 0, waiting: 2 * total, putting: true };
+        let mut sample = Sample { read: total, new: total, shards, traffic: 0 };
         for tick in 1..200 {
-            transfer.step(total, 0, TICK);
-            transfer.backlog.step(Look { sent: 0, waiting: 2 * total, putting: true }, 420_000, TICK);
+            sample.traffic += 420_000;
+            transfer.record(sample, TICK);
+            assert!(transfer.done.abs_diff(total / 200 * u64::from(tick)) < total / 50, "{tick}: {}", transfer.done);
             assert!(tick < 10 || transfer.left(total).unwrap().abs_diff(TICK * (200 - tick)) < FORETOLD, "{tick}");
         }
-        transfer.backlog.step(Look { sent: 2 * total, ..Look::default() }, 420_000, TICK);
+        sample.traffic += total;
+        transfer.record(sample, TICK);
+        assert!(transfer.line(total, COLUMNS).starts_with("39.2 MB of 40"), "nothing is acknowledged yet");
+        transfer.record(Sample { shards: Look { sent: 2 * total, ..Look::default() }, ..sample }, TICK);
+        assert_eq!(transfer.done, total);
         assert_eq!(transfer.left(total), None, "nobody knows how long the commit takes");
     }
 }

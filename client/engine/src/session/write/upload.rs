@@ -325,8 +325,9 @@ impl Upload {
         let mut intake = match source {
             Prepared::Inline(_) => return Err(SessionError::Internal("a part of a file was made inline".into())),
             Prepared::Single(chunk, length) => {
+                self.pack_all(vec![chunk], file, progress).await?;
                 Progress::add(&progress.bytes_read, length as u64);
-                return self.pack_all(vec![chunk], file, progress).await.map(|()| None);
+                return Ok(None);
             }
             Prepared::Longer(intake) => intake,
         };
@@ -335,14 +336,15 @@ impl Upload {
             let part;
             (part, intake) = self.destination.executor.run(move || (intake.next(), intake)).await?;
             let part = part.map_err(SessionError::Source)?;
-            Progress::add(&progress.bytes_read, part.read as u64);
-            sealing.push_back(self.begin_sealing(part.chunks));
+            sealing.push_back((self.begin_sealing(part.chunks), part.read));
             let pauses = part.last || until.is_some_and(|until| Instant::now() >= until);
             while (pauses || sealing.len() >= SEALING)
-                && let Some(next) = sealing.pop_front()
+                && let Some((next, read)) = sealing.pop_front()
             {
                 let sealed = next.await.map_err(|error| SessionError::Internal(error.to_string()))??;
                 self.pack_all(sealed, file, progress).await?;
+                // Any sooner, these bytes would pass for uploaded, as they are not among the waiting ones yet.
+                Progress::add(&progress.bytes_read, read as u64);
             }
             if pauses {
                 return Ok((!part.last).then_some(Prepared::Longer(intake)));

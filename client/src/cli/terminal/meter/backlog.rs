@@ -7,6 +7,9 @@ use super::{ALIVE, FORETOLD, weight};
 /// The approximate share of network traffic that is shards.
 const PAYLOAD: f64 = 0.95;
 
+/// The most of the waiting bytes that count as transmitted before their stripes are acknowledged.
+const UNACKNOWLEDGED: f64 = 0.98;
+
 /// One sample of an upload, in bytes of shards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Look {
@@ -36,7 +39,9 @@ impl Backlog {
             let taken = traffic as f64 * PAYLOAD;
             self.busy += time;
             self.rate += (taken / time.as_secs_f64().max(1e-3) - self.rate) * weight(time, self.busy);
-            self.taken += taken;
+            if traffic as f64 > ALIVE * time.as_secs_f64() {
+                self.taken += taken;
+            }
         }
         self.taken = (self.taken - look.sent.saturating_sub(self.last.sent) as f64).max(0.0);
         // Retransmissions add up over hours. While new stripes keep coming, assume the waiting ones are half sent.
@@ -44,6 +49,13 @@ impl Backlog {
             self.taken = self.taken.min(look.waiting as f64 / 2.0);
         }
         self.last = look;
+    }
+
+    /// The share of all packed bytes that is still to be transmitted, from 0 to 1.
+    pub(super) fn unsent_share(&self) -> f64 {
+        let Look { sent, waiting, .. } = self.last;
+        let unsent = waiting as f64 - self.taken.min(waiting as f64 * UNACKNOWLEDGED);
+        unsent / (sent + waiting).max(1) as f64
     }
 
     /// Seconds of sending left, if the link is busy. `unread` is the ratio of bytes still to read to bytes read.
