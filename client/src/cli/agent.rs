@@ -14,7 +14,7 @@ use serde_json::json;
 pub(super) use self::set::{Notify, notify};
 use super::context::Context;
 use super::failure::{Missing, Usage};
-use super::open::start;
+use super::open::{start, start_with_node};
 use super::options::Options;
 use super::{signalled, status};
 use crate::agent::resident;
@@ -40,7 +40,7 @@ pub(super) struct Agent {
 
 #[derive(Debug, Subcommand)]
 enum AgentCommand {
-    /// Start the agent in the background, unless it runs
+    /// Start the agent in the background, and a node that is no service, unless they run
     Start(Options),
     /// Stop it until the next start or login
     Stop(Options),
@@ -134,7 +134,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
             if context.home.vaults()?.is_empty() {
                 context.folder()?;
             }
-            screen.remark(format!("The agent runs, as process {}.", start(context)?.pid))?;
+            screen.remark(format!("The agent runs, as process {}.", start_with_node(context)?.pid))?;
         }
         Some(AgentCommand::Stop(_)) => {
             OwnAgent::of(&context.home)?.stop()?;

@@ -3,6 +3,7 @@
 mod notices;
 
 use potluck_engine::health::Status;
+use potluck_engine::nightly::Settings;
 
 use self::notices::Worded;
 pub(super) use self::notices::node_command;
@@ -16,6 +17,18 @@ use crate::machine::node::OwnNode;
 pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
     let Context { home, vault, environment, screen, words, .. } = context;
     Host { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
+}
+
+/// Starts this machine's node if no service manager does. A failure is only a warning.
+pub(super) fn resume_node(context: &Context<'_>) {
+    // Leaving the cluster disables the agent, and may keep the node's folder.
+    let is_enabled = |vault| Settings::read(&vault).is_ok_and(|settings| settings.is_some_and(|it| it.enabled));
+    let names = context.home.vaults().unwrap_or_default();
+    if names.iter().flat_map(|name| context.home.vault(name)).any(is_enabled)
+        && let Err(why) = OwnNode::find(host(context), None).and_then(|node| node.resume_background_process())
+    {
+        context.screen.warn(why);
+    }
 }
 
 /// Notes it in the status if the node that `join` has set up here does not run.

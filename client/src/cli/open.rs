@@ -1,4 +1,4 @@
-//! `potluck open`: starts the agent if need be, and shows its page.
+//! `potluck open`: starts the node and the agent if need be, and shows its page.
 
 use clap::Args;
 use potluck_engine::nightly::unattended;
@@ -37,7 +37,7 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
     Ok(ExitCode::Success)
 }
 
-/// Starts the agent if need be, and makes an address that opens the page once.
+/// Starts the node and the agent if need be, and makes an address that opens the page once.
 pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
     let vault = match context.folder() {
         // The page sets this computer up.
@@ -47,13 +47,20 @@ pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
         found => found?,
     };
     refuse_passphrase(&vault)?;
-    let port = start(context)?.port;
+    let port = start_with_node(context)?.port;
     Ok(format!("http://127.0.0.1:{port}/#code={}", AgentFolder::of(&context.home).new_code(&vault)?))
 }
 
 pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
     if unattended(vault)?.needs_passphrase()? == Some(true) { Err(Usage(why.into()).into()) } else { Ok(()) }
+}
+
+/// Starts all that does not start by itself after a reboot. The node comes first, as a backup may be due at once.
+pub(super) fn start_with_node(context: &Context<'_>) -> anyhow::Result<Running> {
+    #[cfg(feature = "embedded")]
+    super::machine::resume_node(context);
+    start(context)
 }
 
 pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {

@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use potluck_engine::message::Message;
 use potluck_node::control::{About, ControlError, InviteTerms, Invited, NodeFacts, Reply, Request};
@@ -298,12 +298,7 @@ impl<'a> OwnNode<'a> {
             self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
         } else if anew {
             self.stop_own()?;
-            let mut node = self.start_own()?;
-            let last_words = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
-            self.wait_for_answer(|| {
-                let ended = node.try_wait().ok()??;
-                Some(MachineError::DoesNotStart(last_words().unwrap_or_else(|| ended.to_string())))
-            })?;
+            self.start_own()?;
         }
         if !doors.is_empty() {
             let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
@@ -318,6 +313,18 @@ impl<'a> OwnNode<'a> {
         }
     }
 
+    /// Starts a node that has run as a background process and no longer does, as after a reboot. A service or a
+    /// container has its own supervisor.
+    pub(crate) fn resume_background_process(&self) -> Result<(), MachineError> {
+        let is_background_process = !self.is_service() && !self.is_contained() && self.home.join(PID).exists();
+        if is_background_process && self.is_set_up() && !self.is_folder_locked() { self.start_own() } else { Ok(()) }
+    }
+
+    /// Whether a node runs in the folder, even one that does not answer yet.
+    fn is_folder_locked(&self) -> bool {
+        matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)))
+    }
+
     /// Waits for a node that was started, until `failure` says why it has ended.
     fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
         let mut silence = String::new();
@@ -329,16 +336,21 @@ impl<'a> OwnNode<'a> {
         outcome.unwrap_or(Err(MachineError::DoesNotStart(silence)))
     }
 
-    fn start_own(&self) -> Result<Child, MachineError> {
+    /// Starts the node as a background process, and waits until it answers.
+    fn start_own(&self) -> Result<(), MachineError> {
         let mut run = self.command(["node", "run"])?;
         run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
-        let node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
+        let mut node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
         fs::write(self.home.join(PID), node.id().to_string())?;
-        Ok(node)
+        let last_words = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
+        self.wait_for_answer(|| {
+            let ended = node.try_wait().ok()??;
+            Some(MachineError::DoesNotStart(last_words().unwrap_or_else(|| ended.to_string())))
+        })
     }
 
     fn stop_own(&self) -> Result<(), MachineError> {
-        let runs = || matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)));
+        let runs = || self.is_folder_locked();
         if self.is_contained() {
             container::stop(&self.data).map_err(step("cannot stop the node"))?;
             let stopped = patiently(FOR_NODE, || (!runs()).then_some(()));

@@ -37,8 +37,7 @@ founding() {
 }
 
 changing_computers() {
-    switches_off bob
-    does bob start
+    does bob start "$(<home/bob/keys/.node.pid)"
     does bob space '3 GB' '2 GB'
     plugs_in Larger
     does bob move Larger

@@ -216,10 +216,7 @@ fn no_spare_copy(spreads: bool) -> Worded {
 fn no_agent_service(why: Option<MachineError>) -> Worded {
     let text = match why {
         Some(why) => format!("the agent is no service ({why}): after each boot it needs 'potluck agent start'"),
-        None => {
-            "no service is installed. After each boot, 'potluck join --yes --no-backup' starts the node and the agent"
-                .into()
-        }
+        None => "no service is installed. After each boot, 'potluck agent start' starts the node and the agent".into(),
     };
     warning("Potluck may not start by itself on this computer. After a restart, open it once.", text)
 }
