@@ -82,6 +82,8 @@ test("folders are ticked, and the settings are saved", async () => {
   const heard = [];
   const server = createServer((request, response) => (heard.push(request.url), response.end())).listen(0, "127.0.0.1").unref();
   await once(server, "listening");
+  // New folders would be backed up before the story comes to that.
+  potluck("pause");
   await press(tab("Settings"));
   for (const name of ["Photos", "Papers"]) await press(label(name), "Space");
   await press(button("Folders in Papers"));
@@ -135,11 +137,12 @@ test("a device is added and revoked with the words", async () => {
   assert.match(potluck("device", "list"), /nas.*revoked/);
 });
 
-test("a backup shows its progress, and a pause holds", async () => {
+test("new folders are backed up unasked, the progress counts uploaded bytes, and a pause holds", async () => {
   write("Papers/large", randomBytes(4_000_000));
   await press(tab("Overview"));
-  await press(button("Back up now"));
-  await says(page, "working", / of .*left/);
+  await says(page, "next", "Paused");
+  await press(button("Resume"));
+  await says(page, "working", /^(.+) of (?!\1,).*left/);
   await says(page, "room", /left/);
   await inspect(page, "my-working", "light");
   await says(page, "runs", "Backed up.");
@@ -330,6 +333,53 @@ test("a file that only the delay keeps is found and put back", async () => {
   await press(button("Done"));
   await page.goto(papers);
   await page.reload();
+});
+
+test("a renamed folder can be unticked, its new name is no Yes yet, and a stale tab undoes nothing", async () => {
+  const papers = page.url();
+  const save = async (where) => {
+    await press(where.getByRole("button", { name: /^Save$/ }));
+    await says(where, "settings-said", /^Saved\.$/);
+  };
+  const saved = async () => (await call({ call: "settings" })).json();
+  potluck("pause");
+  write("Recipes/soup.txt", "salt");
+  await press(tab("Settings"));
+  await label("Recipes").check();
+  await save(page);
+  const stale = await open(potluck("open", "--print"));
+  await press(stale.getByRole("link", { name: "Settings" }));
+  await stale.getByLabel("Recipes", { exact: true }).waitFor();
+
+  fs.renameSync(at("Recipes"), at("Cooking"));
+  await page.reload();
+  await says(page, "tree", /RecipesNot found.*renamed/);
+  await inspect(page, "my-renamed", "light", "dark-phone");
+  await label(at("Recipes")).uncheck();
+  await label("Cooking").check();
+  await page.getByLabel("Weeks").fill("7");
+  await page.getByLabel("Leave out these names").fill("*.tmp\n*.bak");
+  await save(page);
+  const { settings, selection } = await saved();
+  assert.deepEqual(selection.folders.filter((path) => /Recipes|Cooking/.test(path)), [at("Cooking")]);
+
+  await stale.getByLabel("Send at most").fill("2MB");
+  await stale.getByLabel("Leave out these names").fill("*.tmp\n*.old");
+  await save(stale);
+  const merged = await saved();
+  assert.deepEqual(merged.settings, settings);
+  assert.deepEqual(merged.selection, { ...selection, upload: "2MB", patterns: ["*.tmp", "*.old", "*.bak"] });
+  assert.equal(await stale.getByLabel("Weeks").inputValue(), "7");
+  await stale.close();
+
+  await press(tab("Overview"));
+  await says(page, "answer", /^Careful.*no backup yet: .*Cooking/);
+  await inspect(page, "my-new-folder", "light", "dark-phone");
+  await press(button("Resume"));
+  await press(page.locator("#back-up"));
+  await says(page, "answer", "Yes.");
+  assert.match(potluck("ls", "-R", "--snapshot", "latest"), /Cooking\/soup/);
+  await page.goto(papers);
 });
 
 test("a copy is set up on the page, and the agent fills it", async () => {

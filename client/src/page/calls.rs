@@ -147,7 +147,9 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             json!(putting)
         }
         Call::Folders { path } => tokio::task::spawn_blocking(move || folders::list(path, visit.home.path())).await??,
-        Call::Size { path } => tokio::task::spawn_blocking(move || folders::size(path, visit.home.path())).await?,
+        Call::Size { path } => {
+            serde_json::to_value(tokio::task::spawn_blocking(move || folders::size(path, visit.home.path())).await?)?
+        }
         Call::Settings => shown_settings(&visit)?,
         Call::Save { settings, selection } => {
             refuse_dead_desktop(vault, &settings).await?;

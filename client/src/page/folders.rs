@@ -1,11 +1,13 @@
 //! This machine's folders, for ticking them and for choosing where files go.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use potluck_engine::message::Message;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::archive::paths::as_stored;
@@ -31,9 +33,20 @@ pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
     Ok(json!({ "path": as_stored(&path).to_string_lossy(), "names": names }))
 }
 
-pub(super) fn size(path: PathBuf, own: &Path) -> Value {
+#[derive(Serialize)]
+pub(super) struct FolderSize {
+    bytes: u64,
+    /// All of it was measured in time.
+    whole: bool,
+    /// Nothing is at that path.
+    missing: bool,
+}
+
+pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
     let (begun, mut bytes) = (Instant::now(), 0_u64);
-    let mut open = Vec::from_iter(on_disk(&path).and_then(|path| fs::read_dir(path).ok()));
+    let listing = on_disk(&path).map(fs::read_dir);
+    let missing = matches!(&listing, Some(Err(error)) if error.kind() == ErrorKind::NotFound);
+    let mut open = Vec::from_iter(listing.and_then(Result::ok));
     while begun.elapsed() < SIZE_DEADLINE
         && let Some(folder) = open.last_mut()
     {
@@ -45,5 +58,5 @@ pub(super) fn size(path: PathBuf, own: &Path) -> Value {
             None => _ = open.pop(),
         }
     }
-    json!({ "bytes": bytes, "whole": open.is_empty() })
+    FolderSize { bytes, whole: open.is_empty(), missing }
 }

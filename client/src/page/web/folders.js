@@ -1,9 +1,11 @@
 // This machine's folders: the tree for ticking them, and the dialog for choosing one.
-/** @import { Selection } from "./types" */
+/** @import { Selection, Tick } from "./types" */
 import { call } from "./agent.js";
 import { attempt, decide, fill, make, part, plainButton, queue, size } from "./dom.js";
 
 const inTurn = queue(2);
+
+const MISSING = "If this folder was renamed or moved, untick it and tick its new name. If it is on a disk, connect that disk.";
 
 /**
  * @param {string} folder
@@ -33,10 +35,23 @@ export async function chooseFolder() {
 }
 
 /**
- * Shows the tree. Each tick changes the selection.
+ * Ticks or unticks a folder.
  * @param {Selection} selection
+ * @param {Tick} change
  */
-export async function showTree(selection, tree = part("tree"), said = "settings-said") {
+export function tick(selection, { path, isOn }) {
+  selection.folders = selection.folders.filter((other) => !isWithin(other, path));
+  selection.skipped = selection.skipped.filter((other) => !isWithin(path, other));
+  const isCovered = selection.folders.some((above) => isWithin(path, above));
+  if (isOn !== isCovered) (isOn ? selection.folders : selection.skipped).push(path);
+}
+
+/**
+ * Shows the tree. Each tick changes the selection, and is added to `ticks`.
+ * @param {Selection} selection
+ * @param {Tick[]} ticks
+ */
+export async function showTree(selection, tree = part("tree"), said = "settings-said", ticks = []) {
   const paint = () => {
     for (const box of tree.querySelectorAll("input")) {
       const covers = (/** @type {string[]} */ paths) => paths.some((above) => isWithin(box.value, above));
@@ -46,17 +61,15 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
       box.disabled = covers(selection.skipped.filter((path) => path !== box.value && selection.folders.some((it) => isWithin(path, it))));
     }
   };
-  const tick = (/** @type {string} */ path, /** @type {boolean} */ isOn) => {
-    selection.folders = selection.folders.filter((other) => !isWithin(other, path));
-    selection.skipped = selection.skipped.filter((other) => !isWithin(path, other));
-    const isCovered = selection.folders.some((above) => isWithin(path, above));
-    if (isOn !== isCovered) (isOn ? selection.folders : selection.skipped).push(path);
-    paint();
-  };
   const branch = (/** @type {string} */ path, /** @type {string} */ name, isOpen = false) => {
     const [below, bytes] = [make("ul", {}), make("small", {})];
     const box = make("input", { type: "checkbox", value: path });
-    box.onchange = () => tick(path, box.checked);
+    box.onchange = () => {
+      const change = { path, isOn: box.checked };
+      tick(selection, change);
+      ticks.push(change);
+      paint();
+    };
     const toggle = async () => {
       const opens = opener.ariaExpanded !== "true";
       const names = opens ? (await call("folders", { path })).names : [];
@@ -71,16 +84,23 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
     if (path !== "/") {
       queueMicrotask(() => inTurn(async () => {
         const found = bytes.offsetParent && (await call("size", { path }).catch(() => null));
-        if (found) bytes.textContent = (found.whole ? "" : "over ") + size(found.bytes);
+        if (!found) return;
+        bytes.textContent = found.missing ? "Not found" : (found.whole ? "" : "over ") + size(found.bytes);
+        if (found.missing) {
+          opener.style.visibility = "hidden";
+          below.append(make("li", { className: "said error" }, MISSING));
+        }
       }));
     }
     return make("li", {}, make("div", {}, opener, make("label", {}, box, make("bdi", {}, name)), bytes), below);
   };
-  const { path: home } = await call("folders", {});
+  const { path: home, names: inHome } = await call("folders", {});
   // A drive letter is no path of this tree. It is found below the whole machine.
   const disks = (await call("disks", {})).filter(({ path }) => path.startsWith("/") && !isWithin(home, path));
-  const named = selection.folders.filter((path) => !isWithin(path, home) && !disks.some((disk) => disk.path === path));
-  const outside = [...named.map((path) => branch(path, path)), ...disks.map(({ path, name }) => branch(path, `The disk ${name}`))];
-  tree.replaceChildren(branch(home, "My home folder", true), ...outside, branch("/", "The whole machine"));
+  // Every selected path gets a box that is in sight, even if no listing has it, as after a rename.
+  const inSight = ["/", home, ...inHome.map((name) => joined(home, name)), ...disks.map(({ path }) => path)];
+  const named = selection.folders.filter((path) => !inSight.includes(path));
+  const onDisks = disks.map(({ path, name }) => branch(path, `The disk ${name}`));
+  tree.replaceChildren(...named.map((path) => branch(path, path)), branch(home, "My home folder", true), ...onDisks, branch("/", "The whole machine"));
   paint();
 }

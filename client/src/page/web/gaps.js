@@ -7,7 +7,7 @@ import { askAgain } from "./errand.js";
 
 /** Each kind's cause, and what mends it. */
 const KINDS = new Map([
-  ["disk", "is missing or on an absent disk. Connect the disk"],
+  ["disk", "is missing or on an absent disk. Connect the disk, or if it was renamed, tick its new name under Settings"],
   ["exchanged", "is on another disk than before, which is not backed up. Connect the earlier disk, or accept this one"],
   ["cloned", "is on a new disk that lacks some of its files. Put them back, or accept this disk"],
   ["erased", "lacks a path that another of your computers has erased. Back up again, or leave that path out here too"],

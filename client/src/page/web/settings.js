@@ -1,9 +1,9 @@
 // The form of the settings, and the devices.
-/** @import { Devices, Saved, Settings } from "./types" */
+/** @import { Devices, Saved, Selection, Settings, Tick } from "./types" */
 import { call } from "./agent.js";
-import { agrees, attempt, date, fill, make, part, told, typed } from "./dom.js";
+import { Failure, agrees, attempt, date, fill, make, part, told, typed } from "./dom.js";
 import { errandButton } from "./errand.js";
-import { showTree } from "./folders.js";
+import { showTree, tick } from "./folders.js";
 import { showMailServer } from "./mail.js";
 
 const every = typed("every", HTMLSelectElement);
@@ -24,34 +24,93 @@ function fields(settings) {
   });
 }
 
-/** @param {Saved} saved */
-async function show({ settings, selection, why, may_thin: mayThin }) {
+/** @param {HTMLInputElement} input */
+const valueOf = (input) => (input.type === "checkbox" ? input.checked : input.type === "number" ? input.valueAsNumber : input.value.trim());
+
+/** The selection's fields beside the tree. */
+const readSelection = () => ({
+  patterns: patterns.value.split("\n").filter((line) => line.trim()),
+  kinds: kinds.filter((box) => box.checked).map((box) => box.value),
+  upload: upload.value,
+  download: download.value,
+});
+
+/**
+ * The list as it was `edited` here, with what has been added to it or removed from it elsewhere since it was `shown`.
+ * @param {string[]} shown
+ * @param {string[]} edited
+ * @param {string[]} saved
+ */
+function mergeList(shown, edited, saved) {
+  if (JSON.stringify(edited) === JSON.stringify(shown)) return saved;
+  const added = saved.filter((item) => !shown.includes(item) && !edited.includes(item));
+  return [...edited.filter((item) => saved.includes(item) || !shown.includes(item)), ...added];
+}
+
+/**
+ * Fills in the agent's settings. Returns a function that applies the edits since then to newer settings.
+ * @param {Settings} settings
+ * @returns {(saved: Settings) => void}
+ */
+function showAgentSettings(settings) {
   for (const { input, key, table } of fields(settings)) {
     if (input.type === "checkbox") input.checked = table[key] === true;
     else input.value = String(table[key]);
   }
+  const shown = new Map(fields(settings).map(({ input }) => [input, valueOf(input)]));
   const mailServer = showMailServer(String(settings.notify.smtp));
   every.value = String(settings.every);
   if (!every.value) every.add(new Option(`every ${settings.every}`, String(settings.every), true, true));
+  return (saved) => {
+    for (const { input, key, table } of fields(saved)) {
+      if (valueOf(input) !== shown.get(input)) table[key] = valueOf(input);
+    }
+    if (every.value !== settings.every) saved.every = every.value;
+    const smtp = mailServer(String(saved.notify["mail-from"] || saved.notify.mail));
+    if (smtp !== settings.notify.smtp) saved.notify.smtp = smtp;
+  };
+}
+
+/**
+ * The same for the selection, whose tree notes its `ticks`.
+ * @param {Selection} selection
+ * @param {Tick[]} ticks
+ * @returns {(saved: Selection) => void}
+ */
+function showSelection(selection, ticks) {
+  [patterns.value, upload.value, download.value] = [selection.patterns.join("\n"), selection.upload, selection.download];
+  for (const box of kinds) box.checked = selection.kinds?.includes(box.value) === true;
+  const shown = readSelection();
+  return (saved) => {
+    const edited = readSelection();
+    for (const change of ticks) tick(saved, change);
+    saved.patterns = mergeList(shown.patterns, edited.patterns, saved.patterns);
+    saved.kinds = mergeList(shown.kinds, edited.kinds, saved.kinds ?? []);
+    if (edited.upload !== shown.upload) saved.upload = edited.upload;
+    if (edited.download !== shown.download) saved.download = edited.download;
+  };
+}
+
+/** @param {Saved} shown */
+async function show({ settings, selection, why, may_thin: mayThin }) {
+  /** @type {Tick[]} */
+  const ticks = [];
+  const editSettings = showAgentSettings(settings);
+  const editSelection = selection && showSelection(selection, ticks);
   [part("thinning").hidden, part("no-thinning").hidden, part("selection").hidden] = [!mayThin, mayThin, !selection];
   fill("by-hand", ...(why ? ["The folders cannot be chosen here. ", ...told(why)] : []));
   part("form").onsubmit = ({ submitter }) => attempt("settings-said", async () => {
-    for (const { input, key, table } of fields(settings)) {
-      table[key] = input.type === "checkbox" ? input.checked : input.type === "number" ? input.valueAsNumber : input.value.trim();
-    }
-    [settings.every, settings.notify.smtp] = [every.value, mailServer(String(settings.notify["mail-from"] || settings.notify.mail))];
-    const lines = patterns.value.split("\n").filter((line) => line.trim());
-    const ticked = kinds.filter((box) => box.checked).map((box) => box.value);
-    const changed = selection && { ...selection, patterns: lines, kinds: ticked, upload: upload.value, download: download.value };
-    await show(await call("save", { settings, selection: changed }));
+    // Another tab or a command may have saved settings since this form was filled in. So only its edits are saved.
+    const saved = await call("settings", {});
+    editSettings(saved.settings);
+    if (saved.selection) editSelection?.(saved.selection);
+    else if (selection && saved.why) throw new Failure(saved.why);
+    await show(await call("save", { settings: saved.settings, selection: saved.selection }));
     isChanged = false;
     const tests = submitter?.id === "test" ? await call("test-notices", {}) : [];
     return ["Saved.", ...tests.flatMap((test) => ["\n", ...told(test)])];
   }, "Saving…");
-  if (!selection) return;
-  [patterns.value, upload.value, download.value] = [selection.patterns.join("\n"), selection.upload, selection.download];
-  for (const box of kinds) box.checked = selection.kinds?.includes(box.value) === true;
-  await showTree(selection);
+  if (selection) await showTree(selection, part("tree"), "settings-said", ticks);
 }
 
 /** @param {Devices} known */

@@ -156,6 +156,7 @@ export interface Putting {
 
 export type Fields = Record<string, string | number | boolean>;
 export interface Selection { folders: string[]; skipped: string[]; patterns: string[]; kinds?: string[]; upload: string; download: string }
+export interface Tick { path: string; isOn: boolean }
 export type Settings = Fields & { keep: Fields; notify: Fields };
 export interface Saved { settings: Settings; selection: Selection | null; why: Message | null; may_thin: boolean }
 
@@ -195,7 +196,7 @@ export interface Calls {
   "put-back": [{ items: Item[]; replace: boolean; into?: string }, null];
   "putting": [{ cancel: boolean }, Putting | null];
   "folders": [{ path?: string }, { path: string; names: string[] }];
-  "size": [{ path: string }, { bytes: number; whole: boolean }];
+  "size": [{ path: string }, { bytes: number; whole: boolean; missing: boolean }];
   "settings": [Nothing, Saved];
   "save": [{ settings: Settings; selection: Selection | null }, Saved];
   "test-notices": [Nothing, Message[]];
