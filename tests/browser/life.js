@@ -1,5 +1,7 @@
-// One task of tests/cases/long/page.sh, done by keyboard: node life.js TASK ADDRESS [WORD...]
+// One task of a case in tests/cases/page or long/page.sh, done by keyboard: node life.js TASK ADDRESS [WORD...]
 import assert from "node:assert/strict";
+import { createSocket } from "node:dgram";
+import { once } from "node:events";
 import { browser, inspect, isPlain, open, press, says } from "./browser.js";
 
 const MOST_SCREENS = 4;
@@ -101,7 +103,35 @@ const tasks = {
     }
     assert.equal(await button(/^(Invite|Remove|Confirm)/).count(), 0);
   },
-  async start() {
+  // The node's port is taken, so the set-up fails after its last question about the node.
+  async foundAtSecondTry() {
+    const go = () => press(page.locator("#setup-go"));
+    const rival = createSocket("udp4").bind(4701);
+    await once(rival, "listening");
+    await page.getByLabel("I start a club").check();
+    await go();
+    await page.getByLabel("Your name").fill("Ann");
+    await page.getByLabel("Downloads", { exact: true }).uncheck();
+    await go();
+    await page.getByLabel("Wait for the first friend").check();
+    await go();
+    await page.getByLabel("How much do you give").fill("1 kB");
+    await go();
+    await screen("setup-said", "1 kB is too little: give at least 100 MB");
+    await page.getByLabel("How much do you give").fill("1 GB");
+    await go();
+    await page.getByLabel("No, I open").check();
+    await go();
+    await screen("setup-said", "That has not worked");
+    rival.close();
+    await press(button("Try again"));
+    await says(page, "setup-title", "The way in");
+    await go();
+    await says(page, "setup-title", "Print this sheet");
+  },
+  // Opening the page starts a stopped node, so this one stops later.
+  async start([pid]) {
+    process.kill(Number(pid));
     await screen("problems", "stopped serving");
     await press(button("Start it"));
     await ends("serves the club again");

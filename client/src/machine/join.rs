@@ -208,6 +208,11 @@ impl<'a> Join<'a> {
         matches!(self.admission, Admission::Founding) && self.about.is_none()
     }
 
+    /// Whether this run founds a cluster, or goes on with a founding that has no vault yet.
+    pub(crate) fn is_founding_unfinished(&self) -> bool {
+        matches!(self.admission, Admission::Founding) && !self.vault.is_set_up()
+    }
+
     /// Free bytes on the node's disks, with these new ones.
     pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
         let mut all: Vec<PathBuf> = Vec::new();

@@ -10,6 +10,18 @@ use crate::human;
 use crate::machine::MachineError;
 use crate::machine::join::{Join, JoinOptions};
 
+/// The smallest offer, in bytes. A node with less could hold only a few shards, so the unit is probably a slip.
+pub(crate) const LEAST_OFFER: u64 = 100_000_000;
+
+/// Refuses an offer that is too small to be of use. A node may go on giving what it gives now.
+pub(crate) fn check_least(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, MachineError> {
+    if (1..LEAST_OFFER).contains(&space.0) && join.present_space() != Some(space.0) {
+        let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(LEAST_OFFER));
+        return Err(MachineError::Refused(Message::plain(why)));
+    }
+    Ok(space)
+}
+
 /// The most bytes that this machine can give, with these further `disks`: what is free, and what the node holds there
 /// already. It can always go on giving what it gives now.
 pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, MachineError> {
@@ -30,7 +42,7 @@ pub(crate) fn check(join: &Join<'_>, space: ByteSize, most: u64) -> Result<ByteS
         bytes if bytes > most && human::size(bytes) != human::size(most) => {
             Message::plain(format!("the disk has not that much: it has room for {}", human::size(most)))
         }
-        _ => return Ok(space),
+        _ => return check_least(join, space),
     };
     Err(MachineError::Refused(refusal))
 }

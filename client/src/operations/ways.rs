@@ -375,7 +375,7 @@ fn choose<G: Guide>(
     let space = match wishes.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
         Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::SpaceWithoutInvitation.into()),
-        Some(space) => space::given(join, &disks, space),
+        Some(space) => space::given(join, &disks, space)?,
         None if !join.may_have_node() => ByteSize(0),
         None => space::choose(asker, join, (&disks, &folders, &skipped), answers)?,
     };

@@ -82,3 +82,25 @@ case_a_founder_prints_two_papers() {
     has_backup ann
     [ ! -e home/ann/keys/.node/cluster.key ]
 }
+
+case_a_second_try_keeps_the_answers_and_opening_the_page_starts_the_node() {
+    needs setpriv hostname
+    lab
+    mount -t tmpfs run /run
+    house ann
+    has ann Photos/cat.jpg cat
+    has ann Downloads/film film
+    does ann foundAtSecondTry
+    grep -x 'capacity = "1GB"' home/ann/keys/.node/*.toml
+    grep '"awaits_friend":true' home/ann/keys/default/choices.json
+    grep 'exclude-path.*Downloads' home/ann/keys/default/nightly.toml
+    ends 2 at ann potluck join --yes --space 1kB
+    says 'too little'
+    at ann potluck join --yes --sheet sheet.txt
+    switches_off ann
+    at ann potluck open --print
+    at ann potluck node status | grep '1 up of 1'
+    at ann potluck leave --yes --force --end-vault
+    at ann potluck open --print
+    ends 1 at ann potluck node status
+}

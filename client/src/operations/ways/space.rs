@@ -16,7 +16,7 @@ use crate::machine::copies::real_path;
 use crate::machine::error::MachineError;
 use crate::machine::host::Notice;
 use crate::machine::join::Join;
-use crate::operations::space::{self, SpaceChange};
+use crate::operations::space::{self, LEAST_OFFER, SpaceChange};
 
 const GB: u64 = 1_000_000_000;
 
@@ -61,7 +61,8 @@ fn preselected(of: impl Fn(u64) -> Prospect, usual: u64, free: u64) -> u64 {
 fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u64) -> Vec<Prospect> {
     let enough = round_sizes(most).find(|given| of(*given).files >= need);
     let offers = BTreeSet::from_iter([0, default, quarters(2, most), quarters(3, most)].into_iter().chain(enough));
-    let mut all = Vec::from_iter(offers.into_iter().map(of));
+    let is_allowed = |given: &u64| *given == default || !(1..LEAST_OFFER).contains(given);
+    let mut all = Vec::from_iter(offers.into_iter().filter(is_allowed).map(of));
     // A larger offer is of interest only if it brings more.
     all.dedup_by(|larger, smaller| larger.files <= smaller.files && larger.given != default && smaller.given > 0);
     // Nor is one with which the club would keep fewer spare pieces than with the default.
@@ -79,7 +80,8 @@ pub(super) fn choose<G: Guide>(
     Answers { club, name, found, .. }: &Answers,
 ) -> Result<ByteSize, G::Error> {
     let (free, present) = (join.free(disks)?, join.present_space());
-    let (mut default, most) = (present.unwrap_or(quarters(1, free)), space::limit(join, disks)?);
+    let (mut default, most) =
+        (present.unwrap_or(quarters(1, free).max(LEAST_OFFER.min(free))), space::limit(join, disks)?);
     if !asker.asks {
         return Ok(ByteSize(default));
     }
@@ -126,12 +128,13 @@ pub(super) fn choose<G: Guide>(
 }
 
 /// Takes an amount from the command line, also if the disks lack the room: they may get it later.
-pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> ByteSize {
+pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, MachineError> {
+    space::check_least(join, space)?;
     // Starting the node reports a disk that cannot be read.
     if let Some(most) = space::limit(join, disks).ok().filter(|most| space.0 > *most) {
         join.host().listener.tell(Notice::OfferBeyondDisks(most));
     }
-    space
+    Ok(space)
 }
 
 /// What a successor gives: as much as the `former` machine, so that the club's scheme and shares stay. A quarter of the
@@ -151,7 +154,9 @@ pub(super) fn when_alone<G: Guide>(
     let real = |path: &Path| real_path(path).unwrap_or_else(|_| path.into());
     let is_beside_files =
         |place: &Path| MountedDisks::now().shares_drive(&real(place), &Vec::from_iter(kept.iter().map(|it| real(it))));
-    if !asker.asks || !join.founds() || !disks.is_empty() || !is_beside_files(join.node.data()) {
+    let has_disks = !disks.is_empty() || join.about().is_some_and(|about| !about.disks.is_empty());
+    // The answer is saved with the vault. So a run that has failed before that asks again.
+    if !asker.asks || !join.is_founding_unfinished() || has_disks || !is_beside_files(join.node.data()) {
         return Ok(false);
     }
     let (disk, waits) = asker.until(Question::Alone, |answer| match answer.text.trim() {

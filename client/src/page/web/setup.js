@@ -17,19 +17,31 @@ let current = null;
 let isErrand = false;
 /** The answers so far. They may hold the words, so they go with the last screen. @type {Step[]} */
 let trail = [];
-/** The steps that are still to be repeated, and the one whose screen comes back after them. @type {Step[]} */
+/** The steps whose answers are still to be sent again. @type {Step[]} */
 let toRepeat = [];
-/** @type {Step | undefined} */
-let toRestore;
+/** The later steps, whose screens come back as they were filled in. @type {Step[]} */
+let toRestore = [];
+/** The way in that those steps belong to. @type {string | undefined} */
+let chosenWay;
 /** The turn of the set-up whose last words were handed on. */
 let endedTurn = -1;
 
+/** An answer to one of these questions holds whatever defaults and figures come with it. */
+const KNOWN_BY_KIND = ["words", "folders", "space", "door"];
+
 /**
- * Once the words have found the club, they are asked for without an address.
- * @param {Question} one
- * @param {Question} other
+ * What makes a question the same in another run. The free space is never the same twice.
+ * @param {Question} question
  */
-const isSame = (one, other) => (one.ask === "words" ? other.ask === "words" : JSON.stringify(one) === JSON.stringify(other));
+const identity = (question) =>
+  (KNOWN_BY_KIND.includes(question.ask) ? question.ask : JSON.stringify(question, (key, value) => (key === "free" ? undefined : value)));
+
+/**
+ * Takes the step for a question out of a list, and drops those before it: a second run skips what the first has done.
+ * @param {Step[]} steps
+ * @param {Question} question
+ */
+const takeStep = (steps, question) => steps.splice(0, steps.findIndex((step) => identity(step.question) === identity(question)) + 1).at(-1);
 
 /**
  * Whether an answer has changed nothing, so that it can be given again.
@@ -45,6 +57,13 @@ function isRepeatable({ question, answer }) {
     default: return false;
   }
 }
+
+/**
+ * Whether an answer can be given again after a failure. Those about the node may have taken effect, but then have the
+ * same effect again.
+ * @param {Step} step
+ */
+const isRetryable = (step) => isRepeatable(step) || ["space", "harm", "router", "dht", "door"].includes(step.question.ask);
 
 /** @param {Stand} stand */
 function showButtons({ asked, error, ended }) {
@@ -63,9 +82,9 @@ function showButtons({ asked, error, ended }) {
 function showQuestion({ question, trouble }) {
   // A question that comes again keeps what was typed.
   const refused = trouble && trail.at(-1)?.question.ask === question.ask ? trail.pop() : undefined;
-  const screen = refused?.screen ?? (toRestore && isSame(toRestore.question, question) ? toRestore.screen : screenOf(question, send));
-  toRepeat = [];
-  toRestore = undefined;
+  // The answer on this screen may change what follows, so no later one is sent unseen.
+  toRestore.unshift(...toRepeat.splice(0));
+  const screen = (refused ?? takeStep(toRestore, question))?.screen ?? screenOf(question, send);
   if (screen !== current?.screen) {
     fill("setup-title", screen.title);
     fill("setup-go", screen.go ?? "Continue");
@@ -85,9 +104,8 @@ function show(stand) {
   isErrand = stand.is_errand;
   if (asked && turn !== shown) {
     shown = turn;
-    if (asked.question.ask !== "address") toRepeat = toRepeat.filter(({ question }) => question.ask !== "address");
-    const step = toRepeat.shift();
-    if (step && !asked.trouble && isSame(step.question, asked.question)) return void answerWith(step);
+    const step = asked.trouble ? undefined : takeStep(toRepeat, asked.question);
+    if (step) return void answerWith(step);
     showQuestion(asked);
   }
   const isWaiting = !asked && !ended;
@@ -109,7 +127,7 @@ export function clearSetup() {
   forgetErrand();
   trail = [];
   toRepeat = [];
-  toRestore = undefined;
+  toRestore = [];
   part("setup-body").replaceChildren();
   fill("setup-said");
 }
@@ -135,20 +153,25 @@ const answerWith = (step) => attempt("setup-said", async () => {
 /** @param {Answer} answer */
 function send(answer) {
   if (!current) return;
+  if (answer.way && answer.way !== chosenWay) {
+    chosenWay = answer.way;
+    toRestore = [];
+  }
   typed("setup-fields", HTMLFieldSetElement).disabled = true;
   answerWith({ ...current, answer });
 }
 
 /**
- * Starts again, repeats so many steps, and then shows the next one as it was filled in.
+ * Starts again, repeats so many steps, and then shows the later ones as they were filled in.
  * @param {number} count
  */
 const repeat = (count) => attempt("setup-said", async () => {
   // A second click finds the trail empty.
   if (trail.length === 0) return;
   typed("setup-fields", HTMLFieldSetElement).disabled = true;
+  // A run that has failed early has not come to all the answers of the run before it.
+  toRestore = [...trail.slice(count), ...toRepeat, ...toRestore];
   toRepeat = trail.slice(0, count);
-  toRestore = trail[count];
   trail = [];
   await (isErrand ? restartErrand() : call("guide", { anew: true }));
 });
@@ -159,7 +182,7 @@ part("setup-form").onsubmit = (event) => {
 };
 part("setup-back").onclick = () => repeat(trail.length - 1);
 part("setup-retry").onclick = () => {
-  const changing = trail.findIndex((step) => !isRepeatable(step));
+  const changing = trail.findIndex((step) => !isRetryable(step));
   repeat(changing < 0 ? trail.length : changing);
 };
 part("setup-anew").onclick = () => attempt("setup-said", async () => {
