@@ -104,6 +104,12 @@ impl Filter {
         })
     }
 
+    /// Whether a name in a folder is a file that is excluded for its size.
+    pub(super) fn is_too_large(&self, folder: &Path, name: &OsStr) -> bool {
+        let exceeds = |most| lstat(&folder.join(name)).is_ok_and(|it| it.is_file() && it.len() > most);
+        self.excludes.larger_than.is_some_and(exceeds)
+    }
+
     /// The marker file, if any, that excludes the rest of a folder.
     pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
         let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);

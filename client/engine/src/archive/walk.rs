@@ -15,7 +15,8 @@ use crate::known_paths::{DATABASES, PathKind};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
-use crate::vault::attributes::Provenance;
+use crate::vault::attributes::{ExcludedNames, Provenance};
+use crate::vault::path;
 
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
@@ -37,7 +38,7 @@ pub struct Found {
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
     pub(super) origin: Option<Origin>,
-    /// The backup fills this in.
+    /// The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
     /// Its place in a snapshot of the file system, if the backup reads from one.
     in_image: Option<PathBuf>,
@@ -77,6 +78,14 @@ struct Next {
     inside: bool,
     /// It is left out for its kind, and is visited only on the way to a named path.
     is_passage: bool,
+}
+
+/// What a walk has learnt about a path.
+struct Visited {
+    metadata: Stat,
+    /// The number of the path's own file system.
+    device: u64,
+    excluded: ExcludedNames,
 }
 
 /// Decides what a walk visits and how it forms keys.
@@ -212,8 +221,7 @@ impl<'a> Walk<'a> {
         next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    /// Also returns the number of the path's own file system.
-    fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<(Stat, u64)> {
+    fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<Visited> {
         let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
         if let Rules::Backup(filter) = self.rules
             && next.key.ends_with(b"/")
@@ -225,14 +233,18 @@ impl<'a> Walk<'a> {
         if !is_copy && metadata.is_dir() != (next.key.ends_with(b"/") || next.key.is_empty()) {
             return Err(io::Error::other("its kind changed during the backup"));
         }
-        if metadata.is_dir() && self.enters(next, device) {
-            let children = self.children(next, place, device)?;
-            self.stack.extend(children);
-        }
-        Ok((metadata, device))
+        let excluded = if metadata.is_dir() && self.enters(next, device) {
+            self.push_children(next, place, device)?
+        } else if metadata.is_dir() && next.inside {
+            ExcludedNames::all()
+        } else {
+            ExcludedNames::default()
+        };
+        Ok(Visited { metadata, device, excluded })
     }
 
-    fn children(&mut self, folder: &Next, place: &Path, device: u64) -> io::Result<Vec<Next>> {
+    /// Puts a folder's children on the stack, and returns the names of those that a backup excludes.
+    fn push_children(&mut self, folder: &Next, place: &Path, device: u64) -> io::Result<ExcludedNames> {
         let entries = files::list(place)?.map(|entry| {
             let entry = entry?;
             // An error with one entry shows up when that entry is visited.
@@ -240,27 +252,40 @@ impl<'a> Walk<'a> {
         });
         let mut names: Vec<(OsString, bool)> = entries.collect::<io::Result<_>>()?;
         self.add_named_snapshots(folder, &mut names);
-        self.exclude_by_name(folder, &mut names);
+        let is_marked = self.exclude_by_name(folder, &mut names);
         for database in DATABASES.iter().filter(|_| place == folder.path) {
             if names.iter().any(|(name, _)| name == database.always) {
                 self.servers.push(ServerFolder::at(place, database));
             }
         }
         let origin = Some(Origin::inside(folder.origin, device));
-        let next = names.into_iter().filter_map(|(name, is_dir)| {
+        let mut children = Vec::with_capacity(names.len());
+        let mut excluded = Vec::new();
+        for (name, is_dir) in names {
             let mut key = join(&folder.key, name.as_bytes());
             if let Rules::Backup(filter) = self.rules {
                 key.extend(is_dir.then_some(b'/'));
-                if filter.patterns.matches(&key) || (self.only_folders && !is_dir) {
-                    return None;
+                if filter.patterns.matches(&key)
+                    || (!is_dir && (self.only_folders || filter.is_too_large(place, &name)))
+                {
+                    excluded.push(name.as_bytes().to_vec());
+                    continue;
                 }
             }
-            Some(Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage })
-        });
-        let mut next: Vec<Next> = next.collect();
+            let mut child =
+                Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage };
+            if self.omits(&mut child) {
+                excluded.push(name.as_bytes().to_vec());
+            } else {
+                children.push(child);
+            }
+        }
+        let included = children.iter().map(|child| path::name(&child.key));
+        let excluded = if is_marked { ExcludedNames::all() } else { ExcludedNames::new(&excluded, included) };
         // The smallest key ends up on top of the stack.
-        next.sort_by(|left, right| right.key.cmp(&left.key));
-        Ok(next)
+        children.sort_by(|left, right| right.key.cmp(&left.key));
+        self.stack.extend(children);
+        Ok(excluded)
     }
 
     /// A mount does not list its folder of snapshots, which the user may have named beside the mount itself.
@@ -271,7 +296,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
+    /// Returns whether a marker file excludes the rest of the folder.
+    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) -> bool {
         match self.rules {
             Rules::Backup(filter) => {
                 names.retain(|(name, _)| !files::is_systems_own(&folder.path, name));
@@ -293,6 +319,7 @@ impl<'a> Walk<'a> {
                     names.retain(|(name, _)| *name == mark);
                     self.tagged
                         .extend((mark == CACHE_FILE && self.tagged.len() < OMITTED_LIMIT).then(|| folder.path.clone()));
+                    return true;
                 }
             }
             Rules::Copy(exclude) => {
@@ -305,6 +332,7 @@ impl<'a> Walk<'a> {
                 names.retain(|(name, _)| !exclude.iter().any(|typed| is(name, typed)));
             }
         }
+        false
     }
 }
 
@@ -313,16 +341,13 @@ impl Iterator for Walk<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let mut next = self.stack.pop()?;
-            if self.omits(&mut next) {
-                continue;
-            }
+            let next = self.stack.pop()?;
             let in_image = match self.rules {
                 Rules::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
                 Rules::Backup(filter) => filter.in_image(&next.path),
                 Rules::Copy(_) => None,
             };
-            let (metadata, device) = match self.visit(&next, in_image.as_ref()) {
+            let Visited { metadata, device, excluded } = match self.visit(&next, in_image.as_ref()) {
                 Ok(visited) => visited,
                 Err(error) if self.vanished.has(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) => {
                     continue;
@@ -347,7 +372,7 @@ impl Iterator for Walk<'_> {
                 && simulated::is_mount_point(&path).unwrap_or_else(|| has_own_device() && !is_subvolume(&path));
             let named = inside && (origin.is_none() || self.is_named_too(&path));
             let in_image = in_image.map(|(place, _)| place);
-            let provenance = Provenance::default();
+            let provenance = Provenance { excluded, ..Provenance::default() };
             return Some(Ok(Found {
                 path,
                 key,
@@ -401,7 +426,16 @@ mod tests {
         };
         let patterns = Patterns::new(Pattern::arguments(&["*.o".into(), "y".into()]), &[], false).unwrap();
         let left = ["", "a.b", "a/", "a/deep/", "cache/", "cache/CACHEDIR.TAG", "no/", "no/.skip"];
-        assert_eq!(names(&root, &Filter { patterns, excludes, ..Filter::default() }), left);
+        let filter = Filter { patterns, excludes, ..Filter::default() };
+        assert_eq!(names(&root, &filter), left);
+        let is_recorded = |path: &str| {
+            let path = root.join(path);
+            let mut walk = Walk::for_backup(std::slice::from_ref(&root), &filter).flatten();
+            let folder = walk.find(|found| Some(&*found.path) == path.parent()).unwrap();
+            folder.provenance.excluded.contains(path.file_name().unwrap().as_bytes())
+        };
+        assert_eq!(["a/deep/x.o", "a/y", "cache/data", "no/data", "large"].map(is_recorded), [true; 5]);
+        assert_eq!(["a.b", "a/deep", "a/deleted.o"].map(is_recorded), [false; 3]);
     }
 
     #[cfg(unix)]

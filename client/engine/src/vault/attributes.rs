@@ -2,9 +2,12 @@
 //!
 //! Layout: FORMAT.md, "Entry".
 
+mod excluded;
+
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 
+pub(crate) use self::excluded::ExcludedNames;
 use super::entry::{ENTRY_LIMIT, Entry};
 
 const TAG_OWNER: u64 = 8;
@@ -21,6 +24,7 @@ const TAG_FLAGS: u64 = 22;
 const TAG_DOUBT: u64 = 24;
 const TAG_ALTERED: u64 = 26;
 const TAG_DISK: u64 = 27;
+const TAG_EXCLUDED: u64 = 28;
 
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
@@ -32,6 +36,8 @@ pub(crate) struct Provenance {
     pub(crate) altered_ns: Option<i64>,
     /// For a mount point, a hash of the identity of the disk whose files the backup has there.
     pub(crate) disk: Option<Bytes>,
+    /// For a folder, the names in it that the backup has excluded.
+    pub(crate) excluded: ExcludedNames,
 }
 
 impl Provenance {
@@ -40,6 +46,7 @@ impl Provenance {
         Self {
             altered_ns: value(TAG_ALTERED).and_then(|value| value.first_chunk().copied()).map(i64::from_le_bytes),
             disk: value(TAG_DISK).cloned(),
+            excluded: ExcludedNames(value(TAG_EXCLUDED).cloned().unwrap_or_default()),
         }
     }
 
@@ -47,6 +54,9 @@ impl Provenance {
     pub(crate) fn give(&self, entry: &mut Entry) {
         entry.other.extend(self.altered_ns.map(|ns| (TAG_ALTERED, Bytes::copy_from_slice(&ns.to_le_bytes()))));
         entry.other.extend(self.disk.clone().map(|disk| (TAG_DISK, disk)));
+        if !self.excluded.is_empty() {
+            entry.other.push((TAG_EXCLUDED, self.excluded.0.clone()));
+        }
     }
 }
 

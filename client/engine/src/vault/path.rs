@@ -81,6 +81,20 @@ pub fn parent(key: &[u8]) -> &[u8] {
     &key[..inner.len() - name(inner).len()]
 }
 
+/// The rest of a key or absolute path behind another one, if it is that one or lies in it. The rest is empty or begins
+/// with a slash, unless `outer` is the root.
+pub(crate) fn behind<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
+    let inner = inner.strip_prefix(b"/").unwrap_or(inner);
+    let outer = outer.strip_prefix(b"/").unwrap_or(outer);
+    let outer = outer.strip_suffix(b"/").unwrap_or(outer);
+    inner.strip_prefix(outer).filter(|rest| outer.is_empty() || rest.is_empty() || rest.starts_with(b"/"))
+}
+
+/// Whether a key or absolute path is another one, or lies in it.
+pub(crate) fn is_within(inner: &[u8], outer: &[u8]) -> bool {
+    behind(inner, outer).is_some()
+}
+
 /// The first key after all keys that start with `prefix`; `None` if the prefix is empty or all 0xff.
 #[must_use]
 pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {

@@ -1,7 +1,6 @@
 //! The parent snapshot, and which of its files are kept because they cannot be read now.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::ops::Bound;
@@ -16,16 +15,12 @@ use crate::archive::walk::Found;
 use crate::disks::MountedDisks;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::known_paths::PathKind;
-use crate::os::{FileMetadata, NameBytes, names};
+use crate::os::{FileMetadata, names};
 use crate::session::{ListedSnapshot, Reader, Scan, Session, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
-
-/// Whether a path of a snapshot is another one, or lies in it.
-pub(super) fn is_within(inner: &Bytes, outer: &Bytes) -> bool {
-    Path::new(&OsStr::from_bytes(inner)).starts_with(OsStr::from_bytes(outer))
-}
 
 pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
     other.is_of_same_machine(header) && other.paths == header.paths

@@ -6,11 +6,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::parent::{is_alike, is_within, was_mounted};
+use super::parent::{is_alike, was_mounted};
 use super::stat::if_unchanged;
 use crate::archive::walk::{Found, key_of};
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
+use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Root;
 
