@@ -18,6 +18,9 @@ case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     rm home/kate/Documents/letter.txt
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
     [ ! -e home/kate/Documents/letter.txt ]
+    at kate /usr/bin/python3 - "$(at kate potluck open --print)" <"$cases/history.py"
+    same "$(cat home/kate/Documents/letter.txt)" 'Dear all'
+    [ ! -e home/cat ]
 }
 
 case_erased_folders_outside_the_home_keep_their_places() {

@@ -30,7 +30,7 @@ step_shell() {
     local file first files=()
     command -v python3 >/dev/null || install_packages python3
     need_ruff
-    ruff check --no-cache tests/cases/{desktop,dht,listeners,s3_model,unsynced,page/container}.py
+    ruff check --no-cache tests/cases/{desktop,dht,history,listeners,s3_model,unsynced,page/container}.py
     ruff check --no-cache tests/cases/{operations.py,trial}
     tests/cases/assertions.py tests/cases/*.*sh tests/cases/{long,page,qemu}/*.sh
     while read -r file; do

@@ -5,9 +5,12 @@
 //! host it names. Layout: FORMAT.md, "Computers".
 
 pub(crate) mod comparison;
+pub(crate) mod coverage;
 pub(crate) mod facts;
+pub mod history;
 pub(crate) mod losses;
 pub(crate) mod notes;
+pub(crate) mod path_map;
 mod wish;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +30,10 @@ pub(crate) const DAY_MS: u64 = 86_400_000;
 
 /// How long a vanished file stays. The further day is for a clock that is a little wrong.
 pub(crate) const VANISHED_MS: u64 = 91 * DAY_MS;
+
+/// A computer still backs a path up unless its last backup of that is so much older than its newest backup. A weekly
+/// backup is current.
+pub(crate) const CURRENT_MS: u64 = 8 * DAY_MS;
 
 /// Most backups that are searched for a computer's last scheduled one: of one series, and in all.
 const SEARCHED_IN_SERIES: usize = 4;

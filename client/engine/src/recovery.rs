@@ -10,6 +10,7 @@ mod attempt;
 mod comparison;
 mod computers;
 mod disks;
+mod exclusions;
 mod handover;
 mod ledger;
 mod leftovers;

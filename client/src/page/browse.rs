@@ -43,13 +43,14 @@ fn about(session: &Session, source: &Source) -> Value {
     let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
-        "own": source.host() == Some(session.host()), "paths": snapshot.map(|it| human::names(&it.paths)),
+        "own": source.is_own(), "history": source.history(), "computer": source.origin.as_ref().map(|it| &it.name),
+        "paths": snapshot.map(|it| human::names(&it.paths)),
         "complete": snapshot.is_none_or(|it| it.complete), "bytes": snapshot.map(|it| it.size()),
     })
 }
 
-pub(super) fn sources(Opened { session, sources, .. }: &Opened) -> Value {
-    sources.iter().map(|source| about(session, source)).collect()
+pub(super) fn sources(opened: &Opened) -> Value {
+    opened.sources().iter().map(|source| about(&opened.session, source)).collect()
 }
 
 /// A part of a folder. A source that lacks the folder shows its top instead.
@@ -86,10 +87,10 @@ async fn search_all(
 ) -> Result<Option<SessionError>, SessionError> {
     let mut is_enough = false;
     let listed = |hit: Hit<'_>| found(hit).map_break(|()| is_enough = true);
-    let why = browse::search(&opened.sources, query, listed).await?.why;
+    let why = browse::search(opened.sources(), query, listed).await?.why;
     if !is_enough && let forgotten @ [_, ..] = opened.forgotten().await? {
-        // They come last in their rows, so only what no listed snapshot has is new.
-        browse::search(&[&opened.sources, forgotten].concat(), query, found).await?;
+        // They come last in their histories, so only what no listed snapshot has is new.
+        browse::search(&[opened.sources(), forgotten].concat(), query, found).await?;
     }
     Ok(why)
 }
@@ -109,10 +110,10 @@ pub(super) fn search(
         let mut found = |hit: Hit<'_>| {
             let mut value = object(hit.source, &hit.key, &hit.entry);
             value["deleted"] = hit.is_deleted.into();
-            if opened.sources.iter().all(|listed| listed.id != hit.source.id) {
+            if opened.sources().iter().all(|listed| listed.id != hit.source.id) {
                 value["forgotten"] = about(&opened.session, hit.source);
             }
-            let is_new = sent.insert((hit.source.host().map(String::from), hit.key));
+            let is_new = sent.insert((hit.source.history(), hit.source.current_key(&hit.key)));
             if (is_new && sender.try_send(value).is_err()) || sent.len() >= HITS {
                 ControlFlow::Break(())
             } else {
@@ -150,8 +151,8 @@ pub(super) fn search(
 
 pub(super) async fn versions(opened: &Opened, item: &Item) -> anyhow::Result<Value> {
     let (source, key, own) = opened.find(item).await?;
-    let (all, unread) = browse::versions(&opened.session, &opened.sources, source.host(), &key).await;
-    let shown = all.iter().position(|(_, entry)| opened.session.same_content(entry, &own));
-    let versions = Value::from_iter(all.iter().map(|(source, entry)| object(source, &key, entry)));
+    let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
+    let shown = all.iter().position(|version| opened.session.same_content(&version.entry, &own));
+    let versions = Value::from_iter(all.iter().map(|version| object(version.source, &version.key, &version.entry)));
     Ok(json!({ "versions": versions, "shown": shown, "unread": unread }))
 }

@@ -97,7 +97,7 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::Storage { folder } => json!(storage::level(&*visit.open(folder.is_none()).await?, folder).await?),
         Call::RoomUse => {
             let opened = visit.open(false).await?;
-            json!(Box::pin(room_use(&opened.session, &opened.sources)).await?)
+            json!(Box::pin(room_use(&opened.session, opened.sources())).await?)
         }
         Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
         Call::Verdict => verdict(&visit).await?,

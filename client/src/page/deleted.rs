@@ -10,23 +10,23 @@ use potluck_engine::os::names;
 use super::visit::Opened;
 use crate::session::{Session, SessionError};
 use crate::tasks::browse::{self, Hit, Query, Source};
+use crate::vault::path;
 
 /// A disk that is unplugged inside a kept folder looks deleted too. So these files get only a part of the hits.
 const MOST: usize = 250;
 
 /// Hands each such file that fits the `query` to `found`, until that breaks off. Returns whether there may be more.
 pub(super) async fn since_last_backup(
-    Opened { session, sources, .. }: &Opened,
+    opened: &Opened,
     nightly: &[PathBuf],
     query: &Query,
     mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
 ) -> Result<bool, SessionError> {
-    let newest = newest_backups(session, sources, nightly);
-    let paths = newest.iter().filter_map(|source| source.snapshot.as_ref()).flat_map(|listed| &listed.snapshot.paths);
-    let folders = Vec::from_iter(paths.filter_map(|path| place_of(path)));
-    let out_of_reach = session.folder().out_of_reach(&folders);
-    let is_gone = |key: &[u8]| {
-        let place = names::local(key).filter(|place| !out_of_reach.iter().any(|away| place.starts_with(away)));
+    let newest = newest_backups(&opened.session, opened.sources(), nightly);
+    let folders = Vec::from_iter(newest.iter().flat_map(folders_of));
+    let out_of_reach = opened.session.folder().out_of_reach(&folders);
+    let is_gone = |hit: &Hit<'_>| {
+        let place = place_of(hit).filter(|place| !out_of_reach.iter().any(|away| place.starts_with(away)));
         let failure = place.and_then(|place| place.symlink_metadata().err());
         failure.is_some_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
     };
@@ -34,7 +34,7 @@ pub(super) async fn since_last_backup(
     all_files.deleted = false;
     let mut count = 0;
     let if_gone = |mut hit: Hit<'_>| {
-        if is_gone(&hit.key) {
+        if is_gone(&hit) {
             hit.is_deleted = true;
             count += 1;
             found(hit)?;
@@ -51,19 +51,25 @@ pub(super) fn is_back<'a>(opened: &'a Opened, nightly: &'a [PathBuf]) -> impl Fn
     let out_of_reach = opened.session.folder().out_of_reach(nightly);
     move |hit| {
         // An erased file may still be on the disk. It stays in the list, so that the erasure can be undone.
-        let is_listed = opened.sources.iter().any(|listed| listed.id == hit.source.id);
+        let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
         let is_kept = |place: &PathBuf| {
             nightly.iter().any(|folder| place.starts_with(folder))
                 && !out_of_reach.iter().any(|it| place.starts_with(it))
         };
         is_listed
-            && hit.source.host() == Some(opened.session.host())
-            && names::local(&hit.key).filter(is_kept).is_some_and(|place| place.symlink_metadata().is_ok())
+            && hit.source.is_own()
+            && place_of(hit).filter(is_kept).is_some_and(|place| place.symlink_metadata().is_ok())
     }
 }
 
-fn place_of(path: &[u8]) -> Option<PathBuf> {
-    names::local(path.strip_prefix(b"/")?)
+fn place_of(hit: &Hit<'_>) -> Option<PathBuf> {
+    names::local(&hit.source.current_key(&hit.key))
+}
+
+/// The local paths that a backup has covered.
+fn folders_of(source: &Source) -> Vec<PathBuf> {
+    let paths = source.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
+    paths.filter_map(|stored| names::local(&source.current_key(&path::file(stored).unwrap_or_default()))).collect()
 }
 
 /// This computer's last backup, and the last of each other one that it makes at night. Folders that it once kept may
@@ -71,10 +77,10 @@ fn place_of(path: &[u8]) -> Option<PathBuf> {
 fn newest_backups(session: &Session, sources: &[Source], nightly: &[PathBuf]) -> Vec<Source> {
     let mut seen_paths = BTreeSet::new();
     let mut newest = Vec::new();
-    for source in sources.iter().filter(|it| it.host() == Some(session.host()) && it.has_places(session)) {
-        let Some(paths) = source.snapshot.as_ref().map(|listed| &listed.snapshot.paths) else { continue };
-        let is_nightly = paths.iter().all(|path| place_of(path).is_some_and(|place| nightly.contains(&place)));
-        if seen_paths.insert(paths) && (newest.is_empty() || is_nightly) {
+    for source in sources.iter().filter(|it| it.is_own() && it.has_places(session)) {
+        let folders = folders_of(source);
+        let is_nightly = folders.iter().all(|folder| nightly.contains(folder));
+        if seen_paths.insert(folders) && (newest.is_empty() || is_nightly) {
             newest.push(source.clone());
         }
     }

@@ -3,11 +3,10 @@
 use std::cmp::Reverse;
 
 use potluck_engine::human::{hex, name};
-use potluck_engine::tasks::storage::{LargestChildren, largest_in, newest};
+use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, computers};
 use serde::Serialize;
 
 use super::visit::{Item, Opened};
-use crate::tasks::browse::Source;
 use crate::vault::path;
 
 #[derive(Default, Serialize)]
@@ -21,7 +20,9 @@ pub(super) struct StorageLevel {
 #[derive(Serialize)]
 struct StoragePart {
     source: String,
+    /// Its key on the computer today, and in that source.
     key: String,
+    stored_key: String,
     name: String,
     bytes: u64,
     is_folder: bool,
@@ -29,29 +30,33 @@ struct StoragePart {
     time_ms: u64,
 }
 
-fn part(source: &Source, key: &[u8], label: &[u8], bytes: u64) -> StoragePart {
-    let is_folder = key.is_empty() || key.ends_with(b"/");
+fn part(SizedPath { source, key, bytes }: &SizedPath<'_>, label: &[u8]) -> StoragePart {
     StoragePart {
         source: source.id.clone(),
         key: hex(key),
+        stored_key: hex(source.stored_key(key).as_ref().unwrap_or(key)),
         name: name(label),
-        bytes,
-        is_folder,
+        bytes: *bytes,
+        is_folder: key.is_empty() || key.ends_with(b"/"),
         time_ms: source.time_ms,
     }
 }
 
 pub(super) async fn level(opened: &Opened, folder: Option<Item>) -> anyhow::Result<StorageLevel> {
+    let mut level = StorageLevel::default();
     if let Some(Item { source, key }) = folder {
         let source = opened.source(&source).await?;
-        let LargestChildren { named, rest } = largest_in(source, &key.0).await?;
-        let parts = named.iter().map(|(key, bytes)| part(source, key, path::name(key), *bytes)).collect();
-        return Ok(StorageLevel { parts, rest });
+        let Some(computer) = computer_of(opened.sources(), source).await? else { return Ok(level) };
+        let LargestChildren { named, rest } = computer.largest_in(&key.0).await?;
+        return Ok(StorageLevel {
+            parts: named.iter().map(|child| part(child, path::name(&child.key))).collect(),
+            rest,
+        });
     }
-    let mut level = StorageLevel::default();
-    for source in newest(&opened.sources) {
-        let label = source.host().unwrap_or("Files in the vault");
-        level.parts.push(part(source, &source.top().await?, label.as_bytes(), source.size_of(b"").await?));
+    for computer in computers(opened.sources()).await? {
+        let top = computer.top().await?;
+        let label = top.source.origin.as_ref().map_or("Files in the vault", |origin| &origin.name);
+        level.parts.push(part(&top, label.as_bytes()));
     }
     level.parts.sort_by_key(|part| Reverse(part.bytes));
     Ok(level)

@@ -8,6 +8,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
+use potluck_engine::recovery::Recovery;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
@@ -15,7 +16,7 @@ use tokio::sync::{Notify, OnceCell, Semaphore};
 use super::guiding::Guiding;
 use crate::machine::agent_folder::{is_same, secret};
 use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
-use crate::tasks::browse::Source;
+use crate::tasks::browse::{Source, Sources};
 use crate::vault::entry::Entry;
 
 /// Only the newest tickets are good.
@@ -38,7 +39,7 @@ pub(super) struct Visit {
 
 pub(super) struct Opened {
     pub(super) session: Session,
-    pub(super) sources: Vec<Source>,
+    sources: Sources,
     /// Only a search needs these, and finding them reads the vault's history.
     forgotten: OnceCell<Vec<Source>>,
 }
@@ -118,7 +119,9 @@ impl Visit {
             Some(old) => old.session.clone(),
             None => self.session().await?,
         };
-        let sources = Box::pin(Source::all(&session)).await?;
+        // The status reports a recovery that cannot be read.
+        let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.places.recovered_paths());
+        let sources = Box::pin(Sources::read(&session, recovered.as_ref())).await?;
         Ok(opened.insert(Arc::new(Opened { session, sources, forgotten: OnceCell::new() })).clone())
     }
 
@@ -136,13 +139,17 @@ impl Visit {
 }
 
 impl Opened {
+    pub(super) fn sources(&self) -> &[Source] {
+        &self.sources.listed
+    }
+
     /// The forgotten snapshots that the vault's delay still keeps.
     pub(super) async fn forgotten(&self) -> Result<&[Source], SessionError> {
-        Ok(self.forgotten.get_or_try_init(|| Box::pin(Source::forgotten(&self.session))).await?)
+        Ok(self.forgotten.get_or_try_init(|| Box::pin(self.sources.forgotten(&self.session))).await?)
     }
 
     pub(super) async fn source(&self, id: &str) -> anyhow::Result<&Source> {
-        if let Some(listed) = self.sources.iter().find(|source| source.id == id) {
+        if let Some(listed) = self.sources().iter().find(|source| source.id == id) {
             return Ok(listed);
         }
         self.forgotten()

@@ -6,9 +6,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
+use super::DAY_MS;
+use super::coverage::{Coverage, any_covers};
 use crate::known_paths::{comes_and_goes, is_precious};
 use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
 use crate::session::{Reader, Session, SessionError};
+use crate::vault::attributes::Attributes;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{GapKind, Gaps};
@@ -19,6 +22,9 @@ use crate::vault::tree::Difference;
 const CHUNKS: usize = 4096;
 const FILES: usize = 500_000;
 
+/// Any change replaces a version that is older than this. A file that is in daily use never gets so old.
+const DORMANT_MS: u64 = 30 * DAY_MS;
+
 async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
     let (mut pieces, mut ids) = (Pieces::whole(entry), HashSet::new());
     for _ in 0..CHUNKS {
@@ -28,29 +34,59 @@ async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, Sess
     Ok(ids)
 }
 
-/// Whether the newer tree lacks a file of the older one, or has less than half of its chunks left. A small file has
-/// one chunk, so any change replaces it. So does any change of a photo, film or document: malware that is in a hurry
-/// scrambles only a part of each.
-pub(crate) async fn has_vanished(
-    session: &Session,
-    (older, newer): (&Reader, &Reader),
-    difference: &Difference,
-) -> Result<bool, SessionError> {
-    match (&difference.left, &difference.right) {
-        (None, _) => Ok(false),
-        (Some(old), _) if old.kind == Kind::Dir => Ok(false),
-        (Some(_), None) => Ok(true),
-        (Some(old), Some(new)) if session.same_content(old, new) => Ok(false),
-        _ if is_precious(path::name(&difference.key)) => Ok(true),
-        (Some(old), Some(new)) => {
-            let (old, new) = (chunks(older, old).await?, chunks(newer, new).await?);
-            Ok(2 * old.intersection(&new).count() <= old.len())
+/// Two backups of one computer.
+pub(crate) struct BackupPair {
+    /// The backup before the older one, if there is one.
+    pub(crate) previous: Option<Reader>,
+    pub(crate) older: Reader,
+    pub(crate) newer: Reader,
+    /// When the newer one was made, in milliseconds since 1970.
+    pub(crate) newer_ms: u64,
+}
+
+impl BackupPair {
+    /// Whether the newer backup lacks a file of the older one, or has replaced it: less than half of its chunks are
+    /// left. A small file has one chunk, so any change replaces it. So does any change of a photo, film or document, or
+    /// of a dormant file, because ransomware often encrypts only a part of each file.
+    pub(crate) async fn has_vanished(&self, session: &Session, difference: &Difference) -> Result<bool, SessionError> {
+        let Some(old) = difference.left.as_ref().filter(|old| old.kind != Kind::Dir) else { return Ok(false) };
+        let Some(new) = &difference.right else { return Ok(true) };
+        if session.same_content(old, new) {
+            return Ok(false);
         }
+        if is_precious(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
+            return Ok(true);
+        }
+        let old = chunks(&self.older, old).await?;
+        let new = chunks(&self.newer, new).await?;
+        Ok(2 * old.intersection(&new).count() <= old.len())
+    }
+
+    /// Whether a version in the older backup was last modified long before the newer one.
+    async fn was_dormant(&self, session: &Session, key: &[u8], old: &Entry) -> Result<bool, SessionError> {
+        let is_long_ago =
+            |time_ns: i64| i128::from(self.newer_ms) - i128::from(time_ns / 1_000_000) > DORMANT_MS.into();
+        if !old.modified_ns().is_some_and(is_long_ago) {
+            return Ok(false);
+        }
+        if Attributes::of(old).is_ok_and(|it| it.ctime_ns != 0 && is_long_ago(it.ctime_ns)) {
+            return Ok(true);
+        }
+        // Some programs, such as those for encrypted containers, restore the modification time after each write.
+        let Some(previous) = &self.previous else { return Ok(true) };
+        let earlier = previous.get(key).await?;
+        Ok(earlier.is_none_or(|earlier| earlier.mtime_ns != old.mtime_ns || session.same_content(&earlier, old)))
     }
 }
 
-/// Three backups in a row, the oldest first. There may be none before the middle one.
-pub(super) type Row<'a> = (Option<&'a Reader>, &'a Reader, &'a Reader);
+/// Where a comparison looks for lost files.
+pub(super) struct LossScope<'a> {
+    pub(super) folders: &'a [Bytes],
+    /// That of the newer backup. What it does not cover is not deleted.
+    pub(super) coverage: &'a mut Coverage,
+    /// The backups between the two. What they cover is compared with them instead.
+    pub(super) between: &'a mut [Coverage],
+}
 
 /// The files for which a backup has only an earlier version, as they had changed. That version is not settled.
 pub(super) struct StandIns {
@@ -69,16 +105,17 @@ impl StandIns {
     }
 }
 
-/// The files that the last backup has lost in those of these folders whose loss is large. A file that has moved is not
+/// The files that the newer backup has lost in those of the folders whose loss is large. A file that has moved is not
 /// lost, and neither is one that is rewritten all the time. Known folders, such as the trash, do not count at all.
-/// `stand_ins` are those of the middle backup.
+/// `stand_ins` are those of the older backup.
 pub(super) async fn large_loss(
     session: &Session,
-    (before, older, newer): Row<'_>,
+    pair: &BackupPair,
     stand_ins: &StandIns,
-    folders: &[Bytes],
+    scope: LossScope<'_>,
 ) -> Result<u64, SessionError> {
-    let folders = Vec::from_iter(folders.iter().flat_map(path::dir));
+    let BackupPair { previous: before, older, newer, .. } = pair;
+    let folders = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
     let content = |entry: &Entry| content_hash(session, entry);
     let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
@@ -100,7 +137,11 @@ pub(super) async fn large_loss(
             continue;
         };
         let is_restless = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
-        if is_restless || !has_vanished(session, (older, newer), &difference).await? {
+        if is_restless
+            || (right.is_none() && !scope.coverage.covers(key).await?)
+            || any_covers(scope.between, key).await?
+            || !pair.has_vanished(session, &difference).await?
+        {
             continue;
         }
         let earlier = match before {
@@ -120,7 +161,8 @@ pub(super) async fn large_loss(
             list.push((content(old), folder, flags, may_be_tagged));
         }
     }
-    if let Some(before) = before.filter(|_| twice.len() as u64 >= FEW)
+    if let Some(before) = before
+        && twice.len() as u64 >= FEW
         && Box::pin(rewritten_before.are_tagged(before, older)).await?
     {
         lost.append(&mut twice);
@@ -168,11 +210,13 @@ pub(super) async fn large_loss_in_move(
     session: &Session,
     (older, old_key): (&Reader, Bytes),
     (newer, new_key): (&Reader, Bytes),
+    coverage: &mut Coverage,
 ) -> Result<u64, SessionError> {
     let mut unseen = HashMap::new();
     let mut scan = older.scan(old_key.clone());
     while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < FILES) {
-        if entry.kind != Kind::Dir && !comes_and_goes(&key, &old_key) {
+        let moved_key = [&new_key, &key[old_key.len()..]].concat();
+        if entry.kind != Kind::Dir && !comes_and_goes(&key, &old_key) && coverage.covers(&moved_key).await? {
             unseen.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
         }
     }

@@ -186,14 +186,18 @@ impl Notes {
         losses
     }
 
-    /// The last successor, and since when it is that. A revoked one does not count: a thief may have written its note.
-    pub(super) fn successor(&self, session: &Session, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
-        let successors = self.picked(devices, |note| match note {
+    /// The noted successors, each with the time since when it is that.
+    pub(super) fn successors(&self, devices: &BTreeSet<DeviceId>) -> Vec<(DeviceId, u64)> {
+        self.picked(devices, |note| match note {
             Note::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
             _ => None,
-        });
+        })
+    }
+
+    /// The last of those. A revoked one does not count: a thief may have written its note.
+    pub(super) fn successor(&self, session: &Session, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
         let table = session.cluster().members().table();
-        successors
+        self.successors(devices)
             .into_iter()
             .filter(|(by, _)| !table.distrusts(session.vault_id(), *by))
             .max_by_key(|(_, since_ms)| *since_ms)

@@ -135,7 +135,8 @@ impl Attempt<'_> {
                 let cleared = async {
                     let found = backups.of(earlier).zip(backups.gaps_since(earlier, part).await?);
                     let Some(((older, _), gaps)) = &found else { return Ok(false) };
-                    Leftovers { session, source, sources, older, gaps }.clear(&mut tally).await.map(|()| true)
+                    let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
+                    Leftovers { session, source, sources, older, gaps }.clear(coverage, &mut tally).await.map(|()| true)
                 };
                 is_judged &= cleared.await.or_else(|why| if is_loss(&why) { Ok(false) } else { Err(why) })?;
             }

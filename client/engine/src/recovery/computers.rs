@@ -12,6 +12,7 @@ use potluck_proto::id::DeviceId;
 
 use crate::archive::paths::as_stored;
 use crate::computers::facts::{setup_in, signer_of};
+use crate::computers::history::home_here;
 use crate::computers::notes::Notes;
 use crate::computers::own_devices;
 use crate::nightly::{Settings, masked};
@@ -36,14 +37,11 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         let file = std::fs::File::open(vault.path().join(name)).ok()?;
         Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
     };
-    let home = std::env::home_dir()
-        .filter(|_| !crate::os::simulated::is_on())
-        .map(|home| potluck_proto::os::canonical(&home).unwrap_or(home));
     let mut settings = Settings::read(vault).ok().flatten();
     settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
     let disks = vault.known_disks().0.into_iter().take(DISKS);
     Setup {
-        home: home.map(|home| as_stored(&home).to_string_lossy().into_owned()).unwrap_or_default(),
+        home: home_here(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
         prunes: vault.prunes_unasked().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),

@@ -19,6 +19,7 @@ use super::likeness::LocalFile;
 use super::repositories::MatchBy;
 use super::source::{Destination, PartSource};
 use crate::archive::LocalRepository;
+use crate::computers::coverage::Coverage;
 use crate::file_group::FileGroup;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, names};
@@ -78,7 +79,8 @@ fn folded(key: &[u8]) -> String {
 }
 
 impl Leftovers<'_> {
-    pub(super) async fn clear(&self, tally: &mut LeftoverTally) -> Result<(), SessionError> {
+    /// The `coverage` is that of the newer backup.
+    pub(super) async fn clear(&self, mut coverage: Coverage, tally: &mut LeftoverTally) -> Result<(), SessionError> {
         let source = self.source;
         let mut arrivals = HashMap::new();
         let mut spellings = HashMap::new();
@@ -100,7 +102,8 @@ impl Leftovers<'_> {
             let (key, Some(old), None) = (difference.key, difference.left, difference.right) else { continue };
             // A disk that ignores case has one file under both names.
             let is_respelled = || spellings.get(&folded(&key)).is_some_and(|new| inode(new) == inode(&key));
-            if !self.is_ours(&key) || is_respelled() || !self.was_deleted(&key).await? {
+            if !self.is_ours(&key) || is_respelled() || !coverage.covers(&key).await? || !self.was_deleted(&key).await?
+            {
                 continue;
             }
             let repository = FileGroup::of(&key).filter(|group| matches!(group, FileGroup::Repository(_)));

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::computers::history::RecoveredPaths;
+use crate::computers::path_map::{PathMap, PathMove};
 use crate::known_paths::{SETTINGS, SHELVES};
 use crate::os::names;
 use crate::vault::path;
@@ -146,6 +148,17 @@ impl Places {
             _ => self.aside.join(names::holdable(rest)),
         };
         place.components().collect()
+    }
+
+    /// The same for all paths, so that the lost computer's backups can be shown in this one's history.
+    #[must_use]
+    pub fn recovered_paths(&self) -> RecoveredPaths {
+        let tops = [&b"/"[..], self.old_home.as_bytes()].into_iter().chain(self.staying.iter().map(Vec::as_slice));
+        let moves = tops.filter(|top| !top.is_empty()).map(|top| PathMove {
+            from: Bytes::copy_from_slice(top),
+            to: Bytes::copy_from_slice(&names::stored(&self.of(top))),
+        });
+        RecoveredPaths { old_home: self.old_home.clone(), map: PathMap(moves.collect()) }
     }
 
     /// The same for a path in the lost computer's settings, which that system has written in its own way. `None` for

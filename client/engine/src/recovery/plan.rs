@@ -9,18 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use super::absent_disks::AbsentFolder;
 use super::computers::{List, LostComputer};
+use super::exclusions::{ExcludedPath, recent_exclusions};
 use super::places::{Places, below, stored_path, usual_home};
 use crate::archive::size_of;
 use crate::computers::facts::lineage_of;
-use crate::computers::{LargeLoss, recent_losses};
+use crate::computers::{CURRENT_MS, LargeLoss, recent_losses};
 use crate::human;
 use crate::message::Message;
 use crate::session::{Choices, Freshness, Session, SessionError, State, UnaskedLoss};
 use crate::vault::gaps::{Gap, GapKind};
+use crate::vault::path;
 use crate::vault::setup::Trail;
-
-/// A list of folders is only named if its last backup is older than the nightly one by so many milliseconds.
-const STALE_MS: u64 = 8 * 86_400_000;
 
 /// A large loss is named if it came at most so many milliseconds before the last backup.
 const RECENT_MS: u64 = 30 * 86_400_000;
@@ -154,6 +153,19 @@ async fn losses_of(
     losses
 }
 
+/// A sentence on each recent exclusion that none of the `parts` makes up for.
+async fn exclusion_notes(session: &Session, state: &State, computer: &LostComputer, parts: &[Part]) -> Vec<Message> {
+    // The search for losses has read the same backups, and reports those that cannot be read.
+    let mut excluded = recent_exclusions(session, state, computer).await.unwrap_or_default();
+    let others = Vec::from_iter(parts.iter().filter(|part| part.snapshot != computer.main().id));
+    excluded.retain(|it| !others.iter().any(|part| path::is_within(&it.key, &part.path)));
+    let note = |ExcludedPath { key, last }: ExcludedPath<'_>| {
+        let name = human::name(&[b"/", key.strip_suffix(b"/").unwrap_or(&key)].concat());
+        left_in_backup(&name, &human::date(last.snapshot.time_ms), human::short(&last.id))
+    };
+    excluded.into_iter().map(note).collect()
+}
+
 fn loss_note(loss: &LargeLoss) -> Option<Message> {
     let fact = format!(
         "That computer lost {} after {}, deleted or overwritten. If that was not on purpose, the backup from \
@@ -226,7 +238,7 @@ impl Plan {
                 {
                     continue;
                 }
-                if hiding.is_some() && kept.snapshot.time_ms.saturating_add(STALE_MS) < main.snapshot.time_ms {
+                if hiding.is_some() && kept.snapshot.time_ms.saturating_add(CURRENT_MS) < main.snapshot.time_ms {
                     notes.push(left_in_backup(&name, &date, id));
                     continue;
                 }
@@ -256,6 +268,7 @@ impl Plan {
             hiding = hiding.or((kept == main && *is_whole).then_some(list));
         }
         let losses = Box::pin(losses_of(session, state, computer, &mut notes)).await;
+        notes.extend(Box::pin(exclusion_notes(session, state, computer, &parts)).await);
         notes.extend(computer.passed_over.as_deref().map(passed_over));
         let emptied = Box::pin(emptied_in(session, state, computer)).await?;
         notes.extend(emptied.iter().map(|path| {

@@ -10,6 +10,7 @@ use super::disks::resolved;
 use super::places::Places;
 use super::plan::{Part, Plan};
 use crate::archive::OutdatedFiles;
+use crate::computers::coverage::Coverage;
 use crate::computers::facts::{lineage_of, setup_in};
 use crate::file_group::FileGroup;
 use crate::known_paths::starts_potluck;
@@ -60,8 +61,12 @@ impl<'a> Backups<'a> {
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
     }
 
-    /// The gaps of the `newer` part's backup, if all else that only the `older` one has was deleted. That holds for a
-    /// complete nightly backup with the same exclusions.
+    pub(super) fn coverage_of(&self, part: &Part) -> Option<Coverage> {
+        Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.of(part)?.0))
+    }
+
+    /// The gaps of the `newer` part's backup, if that is a complete nightly backup with the exclusions of the `older`
+    /// one. A backup from before version 0.7 has no other record of what it has covered.
     pub(super) async fn gaps_since(&self, older: &Part, newer: &Part) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;

@@ -6,6 +6,7 @@ mod put_back;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -14,7 +15,10 @@ use potluck_proto::text;
 pub use self::put_back::{Placing, PutBack};
 use super::Unobserved;
 use crate::archive::{Unlisted, readable_snapshots};
+use crate::computers::coverage::Coverage;
+use crate::computers::history::{Histories, RecoveredPaths, SnapshotOrigin};
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
+use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 use crate::vault::tree::Sieve;
@@ -35,41 +39,116 @@ pub struct Source {
     pub time_ms: u64,
     /// `None` for the present files.
     pub snapshot: Option<ListedSnapshot>,
+    /// `None` for the live files and their snapshots.
+    pub origin: Option<Arc<SnapshotOrigin>>,
     /// Its files.
     pub reader: Reader,
 }
 
-impl Source {
-    /// All of a vault, the newest first. The present files come last.
-    pub async fn all(session: &Session) -> Result<Vec<Self>, SessionError> {
+/// All that a vault lists.
+#[non_exhaustive]
+pub struct Sources {
+    /// The newest comes first, and the live files last. Snapshots that are dated in the future count as the oldest.
+    pub listed: Vec<Source>,
+    histories: Histories,
+}
+
+impl Sources {
+    /// `recovered` is that of this computer's recovery, if it had one.
+    pub async fn read(session: &Session, recovered: Option<&RecoveredPaths>) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let listed = match readable_snapshots(session, &state, &Unobserved).await? {
+        let mut snapshots = match readable_snapshots(session, &state, &Unobserved).await? {
             // The strict listing fails if the snapshots are only out of reach.
             none if none.is_empty() => session.snapshots(&state).await?,
             listed => listed,
         };
-        let of = |kept| Self::of(session, &state, kept);
-        let present =
-            || Self { id: PRESENT.into(), time_ms: state.committed_ms, snapshot: None, reader: session.reader(&state) };
-        Ok(listed.into_iter().rev().map(of).chain((state.files > 0).then(present)).collect())
+        snapshots.sort_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms()));
+        let histories = Box::pin(Histories::read(session, &state, &snapshots, recovered)).await?;
+        let mut listed =
+            Vec::from_iter(snapshots.into_iter().rev().map(|it| Source::of(session, &state, it, &histories)));
+        if state.files > 0 {
+            let reader = session.reader(&state);
+            listed.push(Source {
+                id: PRESENT.into(),
+                time_ms: state.committed_ms,
+                snapshot: None,
+                origin: None,
+                reader,
+            });
+        }
+        Ok(Self { listed, histories })
     }
 
     /// The forgotten snapshots that the nodes keep until the vault's delay is over, the newest first.
-    pub async fn forgotten(session: &Session) -> Result<Vec<Self>, SessionError> {
+    pub async fn forgotten(&self, session: &Session) -> Result<Vec<Source>, SessionError> {
         let (state, past) = tokio::join!(session.state(), session.past());
         let state = state?;
-        Ok(past.forgotten(&state).await?.into_iter().rev().map(|kept| Self::of(session, &state, kept)).collect())
+        let forgotten = past.forgotten(&state).await?;
+        Ok(forgotten.into_iter().rev().map(|listed| Source::of(session, &state, listed, &self.histories)).collect())
     }
+}
 
-    fn of(session: &Session, state: &State, kept: ListedSnapshot) -> Self {
-        let reader = session.reader(&state.at(&kept.snapshot));
-        Self { id: kept.id.clone(), time_ms: kept.snapshot.time_ms, reader, snapshot: Some(kept) }
+/// The sources of each computer in their given order, and those of the live files. The newest history comes first.
+pub(super) fn histories(sources: &[Source]) -> Vec<Vec<&Source>> {
+    let members = BTreeMap::from_iter(sources.iter().map(|source| (source.history(), source)));
+    let mut all = Vec::from_iter(members.into_values().map(|member| member.history_in(sources)));
+    all.sort_by_key(|history| std::cmp::Reverse(history[0].time_ms));
+    all
+}
+
+impl Source {
+    fn of(session: &Session, state: &State, listed: ListedSnapshot, histories: &Histories) -> Self {
+        Self {
+            id: listed.id.clone(),
+            time_ms: listed.snapshot.time_ms,
+            origin: histories.origin_of(&listed),
+            reader: session.reader(&state.at(&listed.snapshot)),
+            snapshot: Some(listed),
+        }
     }
 
     /// The machine whose files these are; `None` for the vault's own files.
     #[must_use]
     pub fn host(&self) -> Option<&str> {
         self.snapshot.as_ref().filter(|kept| !kept.snapshot.is_of_present_files()).map(|kept| &kept.snapshot.host[..])
+    }
+
+    /// The number of its computer's history; `None` for the live files and their snapshots.
+    #[must_use]
+    pub fn history(&self) -> Option<usize> {
+        self.origin.as_ref().map(|origin| origin.history)
+    }
+
+    /// Whether this computer or a predecessor has made it.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.is_this)
+    }
+
+    /// The sources in its history. The live files are newer than their snapshots.
+    pub(super) fn history_in<'a>(&self, sources: &'a [Source]) -> Vec<&'a Source> {
+        let mut history = Vec::from_iter(sources.iter().filter(|other| other.history() == self.history()));
+        history.sort_by_key(|source| source.snapshot.is_some());
+        history
+    }
+
+    /// See [`SnapshotOrigin::current_key`].
+    #[must_use]
+    pub fn current_key(&self, stored: &Bytes) -> Bytes {
+        self.origin.as_ref().map_or_else(|| stored.clone(), |origin| origin.current_key(stored))
+    }
+
+    /// See [`SnapshotOrigin::stored_key`].
+    #[must_use]
+    pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
+        self.origin.as_ref().map_or_else(|| Some(current.clone()), |origin| origin.stored_key(current))
+    }
+
+    fn coverage(&self) -> Coverage {
+        match &self.snapshot {
+            Some(listed) => Coverage::of(&listed.snapshot, self.reader.clone()),
+            None => Coverage::of_live_files(self.reader.clone()),
+        }
     }
 
     /// The key of the deepest folder that holds all that was backed up.
@@ -92,9 +171,9 @@ impl Source {
 pub struct Query {
     /// A part of the name, in any case and either Unicode form.
     pub part: String,
-    /// The key of the folder to look below.
+    /// The key of the folder to look below. The current key also finds the folder in a predecessor's backups.
     pub below: Bytes,
-    /// Only what the newest backup of the same paths lacks.
+    /// Only what a later backup has covered and has not found.
     pub deleted: bool,
 }
 
@@ -119,13 +198,28 @@ fn has_part(name: &[u8], part: &str) -> bool {
     }
 }
 
-async fn is_in_any(sources: &[&Source], key: &[u8]) -> bool {
-    for source in sources {
-        if matches!(source.reader.get(key).await, Ok(Some(_))) {
-            return true;
+/// What the later backups of a computer say about a file.
+#[derive(PartialEq)]
+enum Fate {
+    Kept,
+    Deleted,
+    /// None has covered it.
+    Unknown,
+}
+
+/// `later` has the newest backup first. One that cannot be read there says nothing.
+async fn fate_of(current_key: &Bytes, later: &mut [(&Source, Coverage)]) -> Fate {
+    for (source, coverage) in later {
+        let Some(key) = source.stored_key(current_key) else { continue };
+        if coverage.covers(&key).await.unwrap_or(false) {
+            match source.reader.get(&key).await {
+                Ok(Some(_)) => return Fate::Kept,
+                Ok(None) => return Fate::Deleted,
+                Err(_) => {}
+            }
         }
     }
-    false
+    Fate::Unknown
 }
 
 /// Hands each matching path to `found` once, until that breaks off. Returns the parts that could not be read.
@@ -134,60 +228,79 @@ pub async fn search(
     query: &Query,
     mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
 ) -> Result<Unlisted, SessionError> {
-    let mut rows = BTreeMap::<_, Vec<&Source>>::new();
-    for source in sources {
-        let paths = source.host().and(source.snapshot.as_ref()).map(|kept| &kept.snapshot.paths);
-        rows.entry((source.host(), paths)).or_default().push(source);
-    }
-    let mut rows = Vec::from_iter(rows.into_values());
-    rows.iter_mut().for_each(|row| row.sort_by_key(|source| source.snapshot.is_some()));
-    rows.sort_by_key(|row| std::cmp::Reverse(row[0].time_ms));
-    let (part, mut seen, mut unlisted) = (folded(query.part.trim().as_bytes()), HashSet::new(), Unlisted::default());
-    let fits = |key: &[u8]| key != query.below && has_part(path::name(key), &part);
-    let mut is_enough =
-        |hit: Hit<'_>| seen.insert((hit.source.host().map(String::from), hit.key.to_vec())) && found(hit).is_break();
-    for (at, row) in rows.iter().enumerate() {
-        // The machine may have backed up other folders since.
-        let newest = Vec::from_iter(rows[..=at].iter().map(|row| row[0]).filter(|it| it.host() == row[0].host()));
-        let mut sieve = Sieve::new(query.below.clone());
-        for (age, source) in row.iter().enumerate() {
-            let (reader, is_deleted) = (&source.reader, age > 0);
-            sieve.begin(&reader.root, is_deleted || !query.deleted);
-            while let Some(some) = sieve.next(reader, reader.keys(), &fits).await {
-                for sifted in some {
-                    match sifted {
-                        Err((part, why)) => unlisted.add(Some(part), why.into())?,
-                        Ok((key, _)) if is_deleted && is_in_any(&newest, &key).await => {}
-                        Ok((key, entry)) => {
-                            if is_enough(Hit { source, key, entry, is_deleted }) {
-                                return Ok(unlisted);
-                            }
+    let part = folded(query.part.trim().as_bytes());
+    let mut unlisted = Unlisted::default();
+    for history in histories(sources) {
+        let mut seen = HashSet::new();
+        let mut later = Vec::new();
+        let mut sieves = BTreeMap::new();
+        for source in history {
+            let below = source.stored_key(&query.below).unwrap_or_else(|| query.below.clone());
+            let fits = |key: &[u8]| key != below && has_part(path::name(key), &part);
+            let sieve = sieves.entry(below.clone()).or_insert_with(|| Sieve::new(below.clone()));
+            let reader = &source.reader;
+            sieve.begin(&reader.root, !later.is_empty() || !query.deleted);
+            while let Some(batch) = sieve.next(reader, reader.keys(), &fits).await {
+                for sifted in batch {
+                    let (key, entry) = match sifted {
+                        Ok(candidate) => candidate,
+                        Err((part, why)) => {
+                            unlisted.add(Some(part), why.into())?;
+                            continue;
+                        }
+                    };
+                    let current = source.current_key(&key);
+                    // The folders above a predecessor's home have no place on its successor.
+                    let is_above = || current != key && Attributes::of(&entry).is_ok_and(|it| it.above);
+                    if seen.contains(&current) || is_above() {
+                        continue;
+                    }
+                    let fate = fate_of(&current, &mut later).await;
+                    let is_deleted = fate == Fate::Deleted;
+                    if is_deleted || (fate == Fate::Unknown && !query.deleted) {
+                        seen.insert(Bytes::copy_from_slice(&current));
+                        if found(Hit { source, key, entry, is_deleted }).is_break() {
+                            return Ok(unlisted);
                         }
                     }
                 }
                 tokio::task::consume_budget().await;
             }
+            later.push((source, source.coverage()));
         }
     }
     Ok(unlisted)
 }
 
-/// The contents that a file of this `host` has had, the newest first, each with the last source that had it. Also
-/// counts the sources that cannot be read.
+/// One content that a file has had.
+#[non_exhaustive]
+pub struct FileVersion<'a> {
+    /// The last source that had it.
+    pub source: &'a Source,
+    /// The file's key in that source.
+    pub key: Bytes,
+    /// Its entry there.
+    pub entry: Entry,
+}
+
+/// The versions of the file with this key in `one` source, in the whole history of its computer. The newest comes
+/// first. Also counts the sources that cannot be read.
 pub async fn versions<'a>(
     session: &Session,
     sources: &'a [Source],
-    host: Option<&str>,
-    key: &[u8],
-) -> (Vec<(&'a Source, Entry)>, usize) {
-    let mut sources = Vec::from_iter(sources.iter().filter(|source| source.host() == host));
-    sources.sort_by_key(|source| source.snapshot.is_some());
-    let asked = Vec::from_iter(sources.iter().map(|source| source.reader.get(key)));
-    let found: Vec<_> = stream::iter(asked).buffered(AT_ONCE).collect().await;
-    let unread = found.iter().filter(|entry| entry.is_err()).count();
-    let mut all =
-        Vec::from_iter(sources.into_iter().zip(found).filter_map(|(source, entry)| Some((source, entry.ok()??))));
-    all.retain(|(_, entry)| entry.kind != Kind::Dir);
-    all.dedup_by(|older, newer| session.same_content(&older.1, &newer.1));
+    one: &Source,
+    key: &Bytes,
+) -> (Vec<FileVersion<'a>>, usize) {
+    let current = one.current_key(key);
+    let places = one.history_in(sources).into_iter().filter_map(|source| Some((source, source.stored_key(&current)?)));
+    let lookups = Vec::from_iter(places.map(|(source, key)| async move {
+        let entry = source.reader.get(&key).await?;
+        Ok::<_, SessionError>(entry.map(|entry| FileVersion { source, key, entry }))
+    }));
+    let found: Vec<_> = stream::iter(lookups).buffered(AT_ONCE).collect().await;
+    let unread = found.iter().filter(|version| version.is_err()).count();
+    let mut all = Vec::from_iter(found.into_iter().flatten().flatten());
+    all.retain(|version| version.entry.kind != Kind::Dir);
+    all.dedup_by(|older, newer| session.same_content(&older.entry, &newer.entry));
     (all, unread)
 }

@@ -1,25 +1,12 @@
 //! Says what takes a vault's room. Folders' sizes come from the sums in the tree, so no file is visited.
 
-use std::cmp::Reverse;
-use std::collections::HashSet;
+mod computer;
 
-use bytes::Bytes;
 use serde::Serialize;
 
-use super::browse::Source;
+pub use self::computer::{LargestChildren, LastBackups, SizedPath};
+use super::browse::{Source, histories};
 use crate::session::{Session, SessionError};
-
-/// Most children of a folder that are looked at, and that are named.
-const EXAMINED: usize = 5000;
-const NAMED: usize = 40;
-
-/// A folder's largest files and folders.
-pub struct LargestChildren {
-    /// Their keys and sizes, the largest first.
-    pub named: Vec<(Bytes, u64)>,
-    /// The bytes of all others.
-    pub rest: u64,
-}
 
 /// Stored bytes: compressed, deduplicated, and without parity.
 #[derive(Serialize)]
@@ -42,42 +29,24 @@ impl Source {
     }
 }
 
-/// Of the sources in their usual order: each that has a path which no newer one of its computer has.
-#[must_use]
-pub fn newest(sources: &[Source]) -> Vec<&Source> {
-    let mut seen = HashSet::new();
-    let adds_a_path = |source: &&Source| {
-        let Some(snapshot) = source.snapshot.as_ref().map(|kept| &kept.snapshot) else { return true };
-        let known = seen.len();
-        seen.extend(snapshot.paths.iter().map(|path| (snapshot.host.clone(), path.clone())));
-        seen.len() > known && !snapshot.is_of_present_files()
-    };
-    sources.iter().filter(adds_a_path).collect()
+/// The last backups of each computer, and the live files.
+pub async fn computers(sources: &[Source]) -> Result<Vec<LastBackups<'_>>, SessionError> {
+    let mut all = Vec::new();
+    for history in histories(sources) {
+        all.extend(LastBackups::of(&history).await?);
+    }
+    Ok(all)
 }
 
-pub async fn largest_in(source: &Source, folder: &[u8]) -> Result<LargestChildren, SessionError> {
-    let reader = source.reader.clone().with_catalog();
-    let mut listing = reader.list(folder)?;
-    let mut named = Vec::new();
-    while named.len() < EXAMINED
-        && let Some(child) = listing.next().await?
-    {
-        let bytes = match child.entry.filter(|_| !child.key.ends_with(b"/")) {
-            Some(file) => file.size,
-            None => reader.size_below(&child.key).await?,
-        };
-        named.push((child.key, bytes));
-    }
-    named.sort_by_key(|(_, bytes)| Reverse(*bytes));
-    named.truncate(NAMED);
-    let rest = named.iter().map(|(_, bytes)| *bytes).fold(reader.size_below(folder).await?, u64::saturating_sub);
-    Ok(LargestChildren { named, rest })
+/// The last backups of the computer that has made one of the sources.
+pub async fn computer_of<'a>(sources: &'a [Source], one: &Source) -> Result<Option<LastBackups<'a>>, SessionError> {
+    LastBackups::of(&one.history_in(sources)).await
 }
 
 pub async fn room_use(session: &Session, sources: &[Source]) -> Result<RoomUse, SessionError> {
     let state = session.state().await?;
     let root = |source: &Source| source.snapshot.as_ref().map_or(&state.root, |kept| &kept.snapshot.files).clone();
-    let last = newest(sources).into_iter().map(root).collect();
+    let last = computers(sources).await?.iter().flat_map(LastBackups::sources).map(root).collect();
     let all = sources.iter().map(root).collect();
     let present = session.stored_bytes(&state, last).await?;
     let old_versions = session.stored_bytes(&state, all).await?.saturating_sub(present);

@@ -49,13 +49,14 @@ export function showFind(key, isNew) {
 
 async function readSources() {
   sources = await call("sources", {});
-  const row = (/** @type {Source} */ { host, paths }) => (host === null ? "Files kept only in Potluck" : `${host}: ${paths}`);
+  const historyOf = (/** @type {Source} */ one) => sources.filter((it) => it.history === one.history);
   // An erasure that is undone leaves two versions of a backup, with and without the erased files.
-  const hasTwin = (/** @type {Source} */ one) => sources.some((it) => it !== one && it.time_ms === one.time_ms && row(it) === row(one));
+  const hasTwin = (/** @type {Source} */ one) => historyOf(one).some((it) => it !== one && it.time_ms === one.time_ms && it.paths === one.paths);
   const remark = (/** @type {Source} */ one) => (!one.complete ? " (not finished)" : hasTwin(one) ? ` (the version with ${size(one.bytes ?? 0)})` : "");
-  const option = (/** @type {Source} */ one) => new Option(one.id === "present" ? "Now" : date(one.time_ms) + remark(one), one.id);
-  const groups = [...new Set(sources.map(row))];
-  day.replaceChildren(...groups.map((label) => make("optgroup", { label }, ...sources.filter((it) => row(it) === label).map(option))));
+  const folders = (/** @type {Source} */ one) => (one.host !== null && historyOf(one).some((it) => it.paths !== one.paths) ? `: ${one.paths}` : "");
+  const option = (/** @type {Source} */ one) => new Option(one.id === "present" ? "Now" : date(one.time_ms) + remark(one) + folders(one), one.id);
+  const firsts = sources.filter((one) => sources.find((it) => it.history === one.history) === one);
+  day.replaceChildren(...firsts.map((one) => make("optgroup", { label: one.computer ?? "Files kept only in Potluck" }, ...historyOf(one).map(option))));
   day.value = (sources.find((it) => it.own && it.complete) ?? sources.find((it) => it.host) ?? sources.at(-1))?.id ?? "";
 }
 

@@ -52,7 +52,7 @@ function open(trail) {
     part("storage-trail").replaceChildren(...steps.flatMap((step) => ["›", step]).slice(1));
 
     const shown = parts.map((one, at) => {
-      const { name, bytes, key, time_ms: ms } = one;
+      const { name, bytes, stored_key: key, time_ms: ms } = one;
       const onclick = one.is_folder ? go([...trail, one]) : null;
       const action = above ? errandButton("Remove…", { do: "erase", key }, "storage-said", `Remove ${name} from all backups`) : make("small", {}, date(ms));
       return { name, bytes, onclick, action, colour: `colour-${at % COLOURS}` };

@@ -22,6 +22,8 @@ export interface SearchEnd { end: true; more: boolean; why: Message | null }
 
 export interface Source {
   id: string; time_ms: number; host: string | null; paths: string | null;
+  /** The number of its computer's history, and that computer's present name. */
+  history: number | null; computer: string | null;
   own: boolean; complete: boolean; has_places: boolean; bytes: number | null;
 }
 
@@ -29,7 +31,7 @@ export interface Copy { folder: string; plain: string; failure: string | null; b
 
 export interface Progress { progress: string; bytes: number; total?: number; sent_bytes?: number; seconds_left?: number }
 
-export interface StoragePart extends Item { name: string; bytes: number; is_folder: boolean; time_ms: number }
+export interface StoragePart extends Item { stored_key: string; name: string; bytes: number; is_folder: boolean; time_ms: number }
 
 export interface Activity {
   copies: Copy[];

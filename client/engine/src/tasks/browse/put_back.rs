@@ -45,13 +45,12 @@ pub struct PutBack<'a> {
 }
 
 impl Source {
-    /// Whether its paths are places on the owner's machines. A guest could name any path, such as a login script.
+    /// Whether its paths have places on this computer. A guest could name any path, such as a login script.
     #[must_use]
     pub fn has_places(&self, session: &Session) -> bool {
-        let kept = self.snapshot.as_ref().filter(|kept| session.owns(kept));
-        kept.is_some_and(|kept| {
-            kept.snapshot.paths.iter().all(|path| path.starts_with(b"/") && names::local(path).is_some())
-        })
+        let has_place = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
+        self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
+            && self.snapshot.as_ref().is_some_and(|it| session.owns(it) && it.snapshot.paths.iter().all(has_place))
     }
 }
 
@@ -61,7 +60,7 @@ impl PutBack<'_> {
         let place = match self.placing {
             _ if path::check_key(key).is_err() => return Err("this is no name of a file"),
             Placing::Into(folder) => folder.join(names::holdable(path::name(key))),
-            _ => names::local(key)
+            _ => names::local(&self.source.current_key(&Bytes::copy_from_slice(key)))
                 .filter(|_| self.source.has_places(self.session))
                 .ok_or("this has no place here: choose a folder")?,
         };

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::policy::{Protected, ThinningProposal};
 use crate::computers::VANISHED_MS;
-use crate::computers::comparison::has_vanished;
+use crate::computers::comparison::BackupPair;
+use crate::computers::coverage::Coverage;
 use crate::session::{Choices, ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::entry::{Entry, Kind};
@@ -45,8 +46,16 @@ impl LastVersions<'_> {
                 Protected::Nothing => false,
                 Protected::OwnFiles if self.has_own_files(kept, next).await? => continue,
                 Protected::OwnFiles => false,
+                Protected::GivenUpForRoom if self.has_excluded_files(kept, next).await? => continue,
                 Protected::VanishedFiles | Protected::GivenUpForRoom => {
-                    self.has_last_version(kept, next, &choices).await?
+                    let previous = series[..candidate.place].last();
+                    let pair = BackupPair {
+                        previous: previous.map(|previous| self.reader(previous)),
+                        older: self.reader(kept),
+                        newer: self.reader(next),
+                        newer_ms: next.snapshot.made_ms(self.session.now_ms()),
+                    };
+                    self.has_last_version(kept, &pair, &choices).await?
                 }
                 Protected::EveryVersion => match series[..candidate.place].last() {
                     Some(earlier) => self.has_own_bytes(kept, next).await? || self.has_own_bytes(kept, earlier).await?,
@@ -99,17 +108,30 @@ impl LastVersions<'_> {
         now_ms.saturating_sub(kept.snapshot.made_ms(now_ms)) < VANISHED_MS
     }
 
+    /// A file that the next backup has excluded counts too, although it is not deleted.
     async fn has_last_version(
         &self,
         kept: &ListedSnapshot,
-        next: &ListedSnapshot,
+        pair: &BackupPair,
         choices: &Choices,
     ) -> Result<bool, SessionError> {
-        let (older, newer) = (self.reader(kept), self.reader(next));
-        let mut differences = older.differences(&newer);
+        let mut differences = pair.older.differences(&pair.newer);
         while let Some(difference) = differences.next().await? {
             let rotates = kept.snapshot.is_of_present_files() && choices.rotates(&difference.key);
-            if !rotates && has_vanished(self.session, (&older, &newer), &difference).await? {
+            if !rotates && pair.has_vanished(self.session, &difference).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the next backup has excluded files of this one. The warning that deleted files go early is not about them.
+    async fn has_excluded_files(&self, kept: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
+        let older = self.reader(kept);
+        let mut coverage = Coverage::of(&next.snapshot, self.reader(next));
+        let mut differences = older.differences(&self.reader(next));
+        while let Some(difference) = differences.next().await? {
+            if difference.right.is_none() && !coverage.covers(&difference.key).await? {
                 return Ok(true);
             }
         }

@@ -2,9 +2,10 @@
 
 use super::policy::thins_itself;
 use super::{Chores, Housekeeping};
+use crate::computers::facts::signer_of;
 use crate::computers::losses::{complete_backups, fullest_versions, losses_of, were};
 use crate::computers::notes::Notes;
-use crate::computers::{self, Note, VANISHED_MS};
+use crate::computers::{self, Note, VANISHED_MS, own_devices};
 use crate::session::ListedSnapshot;
 use crate::tasks::TaskError;
 
@@ -29,22 +30,27 @@ impl Housekeeping<'_> {
             return Ok(None);
         };
         session.exchange_last_backups(Some(now_ms)).await;
+        let devices = own_devices(session);
         let is_like = |kept: &&ListedSnapshot| {
-            let (own, other) = (&last.snapshot, &kept.snapshot);
-            other.complete && kept.by == last.by && other.is_of_same_machine(own)
+            let is_signed = signer_of(kept).is_some_and(|signer| devices.contains(&signer));
+            let is_named_alike = kept.by == last.by && kept.snapshot.is_of_same_machine(&last.snapshot);
+            kept.snapshot.complete && !kept.snapshot.is_of_present_files() && (is_signed || is_named_alike)
         };
         // One that a fast clock has dated is not the newest.
         let is_in_order = |kept: &&ListedSnapshot| self.made.contains(&kept.id) || !kept.snapshot.is_ahead(now_ms);
         let mut own = Vec::from_iter(all.iter().filter(is_like).filter(is_in_order));
         own.sort_by_key(|kept| (self.made.contains(&kept.id), kept.snapshot.made_ms(now_ms)));
-        let own = fullest_versions(&own);
+        let mut own = fullest_versions(&own);
         // A backup that a person has started, or whose run was killed, has not been compared yet.
         let is_new = |kept: &ListedSnapshot| {
             self.made.contains(&kept.id) || (1..kept.snapshot.made_ms(now_ms)).contains(&chores.compared_ms)
         };
-        let new = Vec::from_iter((0..own.len()).filter(|at| is_new(own[*at])).rev().take(COMPARED));
+        // The backups that are not compared must not hide a loss from those that are.
+        let surplus = own.iter().filter(|kept| is_new(kept)).count().saturating_sub(COMPARED);
+        own.extract_if(.., |kept| is_new(kept)).take(surplus).for_each(drop);
+        let new = Vec::from_iter((0..own.len()).filter(|at| is_new(own[*at])));
         let known = chores.shrunk.len();
-        for at in new.into_iter().rev() {
+        for at in new {
             let mut found = losses_of(session, &state, &own[..at], own[at], now_ms).await?;
             found.retain(|loss| !loss.is_among(&chores.shrunk));
             chores.shrunk.append(&mut found);

@@ -1,0 +1,293 @@
+//! Sorts snapshots into *histories*, one for each computer.
+//!
+//! A history has all backups of a computer, whatever folders they cover and whichever of its keys has signed them. A
+//! recovered computer continues the history of its predecessor. Backups can forge their set-up and their host name, so
+//! a history decides only what is shown together, and never what is deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use potluck_proto::id::DeviceId;
+
+use super::facts::{setup_in, signer_of};
+use super::notes::Notes;
+use super::path_map::PathMap;
+use super::{ComputerRecord, Service, list_by};
+use crate::archive::paths::as_stored;
+use crate::session::{ListedSnapshot, Session, SessionError, State};
+use crate::vault::setup::Setup;
+
+/// Most lists of folders of one computer whose last backups are searched for its set-up.
+const SEARCHED: usize = 8;
+
+/// What a recovery on this computer has done with the paths of the computer before it.
+pub struct RecoveredPaths {
+    /// That computer's home folder, as a snapshot has it.
+    pub(crate) old_home: String,
+    pub(crate) map: PathMap,
+}
+
+/// Where a snapshot stands in its computer's history.
+#[derive(Debug)]
+pub struct SnapshotOrigin {
+    /// The number of the history.
+    pub history: usize,
+    /// The host name of the history's newest backup.
+    pub name: String,
+    /// The history is that of the computer that asks.
+    pub is_this: bool,
+    /// The history is of another computer, whose home folder has another path than the one here.
+    pub(crate) has_foreign_home: bool,
+    /// These lead from the snapshot's keys to those of the history's present computer, one after the other.
+    maps: Vec<PathMap>,
+}
+
+impl SnapshotOrigin {
+    /// The key that a file of the snapshot has on the history's present computer.
+    #[must_use]
+    pub fn current_key(&self, stored: &Bytes) -> Bytes {
+        self.maps.iter().fold(stored.clone(), |key, map| map.apply(&key))
+    }
+
+    /// The inverse of [`SnapshotOrigin::current_key`]. `None` if no file of the snapshot can have come there.
+    #[must_use]
+    pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
+        self.maps.iter().rev().try_fold(current.clone(), |key, map| map.invert(&key))
+    }
+}
+
+/// One computer, without its predecessors.
+#[derive(Debug, Clone, Default)]
+struct Generation {
+    /// Empty for the backups that were made with `--host`.
+    devices: BTreeSet<DeviceId>,
+    is_this: bool,
+    successor: Option<DeviceId>,
+    /// The host name of its newest backup.
+    host: String,
+    /// The times of its first and its last backup.
+    active_ms: Option<RangeInclusive<u64>>,
+    /// The home folder that its nightly backup has recorded.
+    home: Option<String>,
+}
+
+impl Generation {
+    fn has_made(&self, listed: &ListedSnapshot) -> bool {
+        match signer_of(listed) {
+            Some(signer) => self.devices.contains(&signer),
+            None => self.devices.is_empty() && self.host == listed.snapshot.host,
+        }
+    }
+
+    fn last_ms(&self) -> u64 {
+        self.active_ms.as_ref().map_or(0, |times| *times.end())
+    }
+
+    /// A name alone joins two keys, as after a reinstallation, unless both have backed up at night side by side.
+    fn is_continued_by(&self, other: &Self) -> bool {
+        let are_side_by_side = match (&self.active_ms, &other.active_ms) {
+            (Some(own), Some(others)) => {
+                self.home.is_some() && other.home.is_some() && own.start() < others.end() && others.start() < own.end()
+            }
+            _ => false,
+        };
+        self.successor.is_some_and(|by| other.devices.contains(&by))
+            || (!self.host.is_empty() && self.host == other.host && !are_side_by_side)
+    }
+}
+
+/// The histories of a vault's computers.
+pub struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
+
+impl Histories {
+    /// `snapshots` are those of the state, sorted by time. A set-up that cannot be read counts as none.
+    pub async fn read(
+        session: &Session,
+        state: &State,
+        snapshots: &[ListedSnapshot],
+        recovered: Option<&RecoveredPaths>,
+    ) -> Result<Self, SessionError> {
+        let mut generations = Vec::<Generation>::new();
+        let notes = Notes::readable(session, state).await?;
+        for record in Box::pin(list_by(session, state, snapshots, &notes)).await? {
+            let setup = last_setup(session, state, snapshots, &record).await;
+            let named = setup.iter().flat_map(|setup| setup.devices.iter().take(2)).flat_map(|id| id.parse());
+            let mut new = Generation {
+                devices: record.devices.iter().copied().chain(named).collect(),
+                is_this: record.is_this,
+                successor: successor_of(&record, &notes),
+                home: setup.map(|setup| setup.home),
+                ..Generation::default()
+            };
+            let devices = new.devices.clone();
+            for same in generations.extract_if(.., |other| !other.devices.is_disjoint(&devices)) {
+                new.devices.extend(same.devices);
+                new.is_this |= same.is_this;
+                new.successor = same.successor.or(new.successor);
+                new.home = same.home.or(new.home);
+            }
+            generations.push(new);
+        }
+        for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_present_files()) {
+            let index = generations.iter().position(|it| it.has_made(listed)).unwrap_or_else(|| {
+                generations.push(Generation::default());
+                generations.len() - 1
+            });
+            let generation = &mut generations[index];
+            let made_ms = listed.snapshot.made_ms(session.now_ms());
+            let first_ms = generation.active_ms.as_ref().map_or(made_ms, |times| *times.start());
+            generation.active_ms = Some(first_ms..=made_ms);
+            generation.host.clone_from(&listed.snapshot.host);
+        }
+        for own in generations.iter_mut().filter(|it| it.is_this && it.host.is_empty()) {
+            own.host = session.host().into();
+        }
+        Ok(Self::of(generations, recovered))
+    }
+
+    fn of(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
+        let mut numbers = Vec::from_iter(0..generations.len());
+        for (one, earlier) in generations.iter().enumerate() {
+            for (other, _) in generations.iter().enumerate().filter(|(_, later)| earlier.is_continued_by(later)) {
+                let joined = numbers[one];
+                let kept = numbers[other];
+                numbers.iter_mut().filter(|number| **number == joined).for_each(|number| *number = kept);
+            }
+        }
+        let mut histories = BTreeMap::<usize, Vec<Generation>>::new();
+        for (generation, number) in generations.into_iter().zip(numbers) {
+            histories.entry(number).or_default().push(generation);
+        }
+        let own = histories.values().flatten().find(|it| it.is_this);
+        let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(home_here);
+        let mut all = Vec::new();
+        for (history, mut members) in histories {
+            members.sort_by_key(|it| (it.is_this, it.last_ms()));
+            let is_this = members.iter().any(|it| it.is_this);
+            let name = members.last().map(|it| it.host.clone()).unwrap_or_default();
+            let last_home = members.iter().rev().find_map(|it| it.home.clone());
+            let home = if is_this { own_home.clone() } else { last_home.unwrap_or_default() };
+            let has_foreign_home = !home.is_empty() && home != own_home;
+            for generation in members {
+                let old_home = generation.home.as_deref().unwrap_or_default();
+                let maps = match recovered {
+                    _ if generation.is_this => Vec::new(),
+                    Some(recovered) if is_this && generation.successor.is_some() => {
+                        vec![PathMap::of_homes(old_home, &recovered.old_home), recovered.map.clone()]
+                    }
+                    _ => vec![PathMap::of_homes(old_home, &home)],
+                };
+                let origin = SnapshotOrigin { history, name: name.clone(), is_this, has_foreign_home, maps };
+                all.push((generation, Arc::new(origin)));
+            }
+        }
+        Self(all)
+    }
+
+    /// `None` for a snapshot of the live files. A forgotten snapshot of an unknown key goes by its host name.
+    #[must_use]
+    pub fn origin_of(&self, listed: &ListedSnapshot) -> Option<Arc<SnapshotOrigin>> {
+        if listed.snapshot.is_of_present_files() {
+            return None;
+        }
+        let host = &listed.snapshot.host;
+        let by_key = self.0.iter().find(|(generation, _)| generation.has_made(listed));
+        let known = by_key.or_else(|| self.0.iter().find(|(generation, _)| generation.host == *host));
+        Some(known.map(|(_, origin)| origin.clone()).unwrap_or_else(|| {
+            let history = self.0.len();
+            let maps = Vec::new();
+            Arc::new(SnapshotOrigin { history, name: host.clone(), is_this: false, has_foreign_home: true, maps })
+        }))
+    }
+}
+
+fn successor_of(computer: &ComputerRecord, notes: &Notes) -> Option<DeviceId> {
+    match computer.service {
+        Service::Active => None,
+        Service::Replaced { by } => Some(by),
+        // A successor that was lost in its turn has been revoked, and still continues the history.
+        Service::Retired | Service::Revoked => {
+            notes.successors(&computer.devices).into_iter().max_by_key(|(_, since_ms)| *since_ms).map(|(by, _)| by)
+        }
+    }
+}
+
+/// The user's home folder, as a snapshot has it. Empty if it is unknown.
+pub(crate) fn home_here() -> String {
+    match std::env::home_dir() {
+        Some(home) if !crate::os::simulated::is_on() => {
+            as_stored(&potluck_proto::os::canonical(&home).unwrap_or(home)).to_string_lossy().into_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+/// A computer's newest set-up. One of a device with fewer rights names no devices, as it must not speak for others.
+async fn last_setup(
+    session: &Session,
+    state: &State,
+    snapshots: &[ListedSnapshot],
+    computer: &ComputerRecord,
+) -> Option<Setup> {
+    let mut seen = BTreeSet::new();
+    let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_present_files());
+    let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(SEARCHED));
+    for listed in newest {
+        if let Ok(Some(mut setup)) = setup_in(session, state, listed).await {
+            if listed.by.is_some() && !session.owns(listed) {
+                setup.devices.clear();
+            }
+            return Some(setup);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn computer(number: u8, host: &str, active_ms: RangeInclusive<u64>) -> Generation {
+        Generation {
+            devices: [DeviceId([number; 32])].into(),
+            host: host.into(),
+            active_ms: Some(active_ms),
+            home: Some(format!("/u/{number}")),
+            ..Generation::default()
+        }
+    }
+
+    fn origins(generations: Vec<Generation>) -> Vec<Arc<SnapshotOrigin>> {
+        let Histories(mut all) = Histories::of(generations, None);
+        all.sort_by_key(|(generation, _)| generation.devices.clone());
+        all.into_iter().map(|(_, origin)| origin).collect()
+    }
+
+    #[test]
+    fn successors_continue_a_history_in_their_own_home_folder() {
+        let replaced_by = |number, old| Generation { successor: Some(DeviceId([number; 32])), ..old };
+        let all = origins(vec![
+            replaced_by(2, computer(1, "first", 0..=5)),
+            replaced_by(3, computer(2, "second", 4..=8)),
+            Generation { is_this: true, ..computer(3, "third", 9..=9) },
+            computer(4, "other", 0..=9),
+        ]);
+        assert!(all[..3].iter().all(|it| it.history == all[2].history && it.is_this && it.name == "third"));
+        assert_eq!(all[0].current_key(&"u/1/a".into()), "u/3/a");
+        assert_eq!(all[1].stored_key(&"u/3/a".into()).unwrap(), "u/2/a");
+        assert!(all[3].history != all[2].history && all[3].has_foreign_home && !all[0].has_foreign_home);
+    }
+
+    #[test]
+    fn a_name_joins_two_keys_unless_they_back_up_side_by_side() {
+        let are_joined = |second| {
+            let all = origins(vec![computer(1, "pc", 0..=5), second]);
+            all[0].history == all[1].history
+        };
+        assert!(are_joined(computer(2, "pc", 6..=9)));
+        assert!(are_joined(Generation { home: None, ..computer(2, "pc", 3..=9) }), "backups by hand");
+        assert!(!are_joined(computer(2, "pc", 3..=9)));
+    }
+}

@@ -1,0 +1,52 @@
+//! Finds what a computer has lately excluded from its nightly backup. A recovery does not bring that, but names it.
+
+use bytes::Bytes;
+
+use super::computers::LostComputer;
+use crate::computers::coverage::Coverage;
+use crate::known_paths::comes_and_goes;
+use crate::session::{ListedSnapshot, Session, SessionError, State};
+use crate::vault::path;
+
+/// Most backups that are searched, and most paths that are named.
+const SEARCHED: usize = 30;
+const NAMED: usize = 5;
+
+/// A file or folder that the nightly backup does not cover any more.
+pub(super) struct ExcludedPath<'a> {
+    pub(super) key: Bytes,
+    /// The last backup that has it.
+    pub(super) last: &'a ListedSnapshot,
+}
+
+/// The latest exclusions come first.
+pub(super) async fn recent_exclusions<'a>(
+    session: &Session,
+    state: &State,
+    computer: &'a LostComputer,
+) -> Result<Vec<ExcludedPath<'a>>, SessionError> {
+    let main = &computer.main().snapshot;
+    let state = state.with_catalog();
+    let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
+    let mut nightly = Vec::from_iter(&computer.backups);
+    nightly.retain(|it| it.snapshot.complete && it.snapshot.paths == main.paths);
+    let Some(newest) = nightly.last() else { return Ok(Vec::new()) };
+    let mut coverage = Coverage::of(&newest.snapshot, reader(newest));
+    let mut found = Vec::<ExcludedPath<'a>>::new();
+    for pair in nightly.windows(2).rev().take(SEARCHED) {
+        let older = reader(pair[0]);
+        let mut differences = older.differences(&reader(pair[1]));
+        while let Some(difference) = differences.next().await? {
+            let key = difference.key;
+            let is_named = found.iter().any(|outer| path::is_within(&key, &outer.key));
+            if difference.right.is_some() || is_named || comes_and_goes(&key, b"") || coverage.covers(&key).await? {
+                continue;
+            }
+            found.push(ExcludedPath { key, last: pair[0] });
+            if found.len() == NAMED {
+                return Ok(found);
+            }
+        }
+    }
+    Ok(found)
+}

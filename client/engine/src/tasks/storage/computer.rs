@@ -1,0 +1,172 @@
+//! A computer's files as its history last saw them: each backed-up path comes from its newest backup.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::session::{Reader, SessionError};
+use crate::tasks::browse::Source;
+use crate::vault::path;
+
+/// Most children of a folder that are looked at, and that are named.
+const EXAMINED: usize = 5000;
+const NAMED: usize = 40;
+
+/// A file or folder, with a backup that has it.
+pub struct SizedPath<'a> {
+    /// That backup.
+    pub source: &'a Source,
+    /// Its current key.
+    pub key: Bytes,
+    /// Its size.
+    pub bytes: u64,
+}
+
+/// A folder's largest files and folders.
+pub struct LargestChildren<'a> {
+    /// The largest comes first.
+    pub named: Vec<SizedPath<'a>>,
+    /// The bytes of all others.
+    pub rest: u64,
+}
+
+/// A backed-up path that no newer backup has.
+struct Part<'a> {
+    source: &'a Source,
+    /// Its current key.
+    root: Bytes,
+}
+
+/// The last backups of one computer, or the live files.
+pub struct LastBackups<'a> {
+    /// The newest comes first. There is at least one.
+    parts: Vec<Part<'a>>,
+}
+
+fn reader_of(source: &Source) -> Reader {
+    source.reader.clone().with_catalog()
+}
+
+/// The bytes at or below a current key in one backup.
+async fn size_in(source: &Source, key: &Bytes) -> Result<u64, SessionError> {
+    match source.stored_key(key) {
+        Some(key) if key.is_empty() || key.ends_with(b"/") => source.size_of(&key).await,
+        Some(key) => Ok(reader_of(source).get(&key).await?.map_or(0, |entry| entry.size)),
+        None => Ok(0),
+    }
+}
+
+impl<'a> LastBackups<'a> {
+    /// `history` has the sources of one computer, the newest first. `None` if they have no files.
+    pub(super) async fn of(history: &[&'a Source]) -> Result<Option<Self>, SessionError> {
+        let mut parts = Vec::<Part<'a>>::new();
+        let mut seen = Vec::<Bytes>::new();
+        for source in history {
+            let paths = match &source.snapshot {
+                Some(listed) if listed.snapshot.is_of_present_files() => continue,
+                Some(listed) => &listed.snapshot.paths[..],
+                None => &[Bytes::new()],
+            };
+            for stored in paths {
+                let Ok(folder) = path::dir(stored).map(|folder| source.current_key(&folder)) else { continue };
+                if seen.iter().any(|newer| path::is_within(&folder, newer)) {
+                    continue;
+                }
+                seen.push(folder);
+                if let Some((key, _)) = reader_of(source).lookup(stored).await? {
+                    parts.push(Part { source, root: source.current_key(&key) });
+                }
+            }
+        }
+        Ok((!parts.is_empty()).then_some(Self { parts }))
+    }
+
+    /// The backups that its files come from, the newest first.
+    pub(super) fn sources(&self) -> Vec<&'a Source> {
+        let mut sources = Vec::from_iter(self.parts.iter().map(|part| part.source));
+        sources.dedup_by_key(|source| &source.id);
+        sources
+    }
+
+    /// The deepest folder that holds all its files.
+    pub async fn top(&self) -> Result<SizedPath<'a>, SessionError> {
+        let newest = &self.parts[0];
+        let is_top = |key: &Bytes| {
+            (key.is_empty() || key.ends_with(b"/")) && self.parts.iter().all(|part| part.root.starts_with(key))
+        };
+        let mut top = newest.root.clone();
+        while !is_top(&top) {
+            top.truncate(path::parent(&top).len());
+        }
+        Ok(SizedPath { source: newest.source, bytes: self.size(&top).await?, key: top })
+    }
+
+    /// The bytes at or below a current key.
+    async fn size(&self, key: &Bytes) -> Result<u64, SessionError> {
+        let mut total = 0_u64;
+        let mut counted = Vec::<&Bytes>::new();
+        for Part { source, root } in &self.parts {
+            let shared = if path::is_within(root, key) { root } else { key };
+            if !path::is_within(shared, root) || counted.iter().any(|newer| path::is_within(shared, newer)) {
+                continue;
+            }
+            let mut bytes = size_in(source, shared).await?;
+            for newer in Vec::from_iter(counted.extract_if(.., |newer| path::is_within(newer, shared))) {
+                bytes = bytes.saturating_sub(size_in(source, newer).await?);
+            }
+            counted.push(shared);
+            total = total.saturating_add(bytes);
+        }
+        Ok(total)
+    }
+
+    /// The largest children of the folder with this current key.
+    pub async fn largest_in(&self, folder: &Bytes) -> Result<LargestChildren<'a>, SessionError> {
+        let mut children = BTreeMap::<Bytes, SizedPath<'a>>::new();
+        for Part { source, root } in &self.parts {
+            if path::is_within(folder, root) {
+                self.add_children(source, folder, &mut children).await?;
+                break;
+            }
+            let Some(rest) = root.strip_prefix(&folder[..]) else { continue };
+            let name_len = rest.iter().position(|byte| *byte == b'/').map_or(rest.len(), |slash| slash + 1);
+            let child = root.slice(..folder.len() + name_len);
+            if !children.contains_key(&child) {
+                let bytes = self.size(&child).await?;
+                children.insert(child.clone(), SizedPath { source, key: child, bytes });
+            }
+        }
+        let mut named = Vec::from_iter(children.into_values());
+        named.sort_by_key(|child| Reverse(child.bytes));
+        named.truncate(NAMED);
+        let rest = named.iter().map(|child| child.bytes).fold(self.size(folder).await?, u64::saturating_sub);
+        Ok(LargestChildren { named, rest })
+    }
+
+    /// Adds the children that one backup has in a folder, unless newer backups have them.
+    async fn add_children(
+        &self,
+        source: &'a Source,
+        folder: &Bytes,
+        children: &mut BTreeMap<Bytes, SizedPath<'a>>,
+    ) -> Result<(), SessionError> {
+        let Some(stored) = source.stored_key(folder) else { return Ok(()) };
+        let reader = reader_of(source);
+        let mut listing = reader.list(stored)?;
+        while children.len() < EXAMINED
+            && let Some(child) = listing.next().await?
+        {
+            let current = source.current_key(&child.key);
+            if children.contains_key(&current) || !current.starts_with(folder) {
+                continue;
+            }
+            let bytes = match child.entry {
+                Some(file) if !child.key.ends_with(b"/") => file.size,
+                _ => self.size(&current).await?,
+            };
+            children.insert(current.clone(), SizedPath { source, key: current, bytes });
+        }
+        Ok(())
+    }
+}
