@@ -162,3 +162,44 @@ case_a_computer_hears_that_another_has_erased_its_files() {
     ends 0 potluck gaps --home second
     [[ $(potluck status --home second || true) == *'it is backed up again'* ]]
 }
+
+case_a_dormant_file_that_is_partly_rewritten_stays_but_a_busy_one_does_not() {
+    begins
+    schedules keys --thin on
+    scribbles() { head -c 1k /dev/urandom | dd of="of-keys/$1" conv=notrunc status=none; }
+    for file in of-keys/disk.img of-keys/container film.m2ts; do head -c 3M /dev/urandom >$file; done
+    touch -d 2015-06-01 film.m2ts
+    for night in {1..6}; do
+        scribbles disk.img
+        scribbles container
+        touch -d 2015-06-01 of-keys/container
+        [ "$night" != 3 ] || mv film.m2ts of-keys
+        [ "$night" != 4 ] || scribbles film.m2ts
+        works keys
+    done
+    for _ in 1 2 3; do
+        passes 3
+        works keys
+    done
+    versions() { potluck find "$1" --json | grep -vc '"forgotten":true'; }
+    same "$(versions film.m2ts)" 2
+    # Those of the first night, of the film, and of the last night.
+    same "$(versions disk.img)" 3
+}
+
+case_latest_is_this_computers_own_backup_while_that_is_current() {
+    begins
+    potluck vault recover --sheet sheet.txt --home laptop --no-passphrase
+    laptop() { POTLUCK_HOME=$here/laptop potluck "$@"; }
+    echo laptop >f/notes
+    laptop backup f
+    echo desktop >f/notes
+    potluck backup f
+    same "$(laptop dump latest "$here/f/notes")" laptop
+    laptop restore latest f/notes --target back --flat
+    same "$(cat back/notes)" laptop
+    schedules laptop
+    passes 9
+    works laptop
+    same "$(laptop dump latest "$here/f/notes")" desktop
+}

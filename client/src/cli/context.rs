@@ -22,7 +22,7 @@ use crate::human::{self, short};
 use crate::session::{
     Committed, Environment, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
 };
-use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::selection::pick_for;
 use crate::tasks::status::doubts;
 use crate::tasks::{Notice, Observer, waiting};
 use crate::vault::keys::VaultSecret;
@@ -236,9 +236,8 @@ impl<'a> Context<'a> {
         match &which.snapshot {
             None => Ok(state),
             Some(name) => {
-                let mut kept = self.snapshots(session, &state).await?;
-                keep_those_of(&mut kept, name, paths);
-                Ok(state.at(&pick(self.screen, session, &kept, name)?.snapshot))
+                let kept = self.snapshots(session, &state).await?;
+                Ok(state.at(&pick_for(self.screen, session, &kept, name, paths)?.snapshot))
             }
         }
     }

@@ -8,7 +8,10 @@ use potluck_proto::text;
 
 use super::tags::each_tag;
 use super::{Notice, Observer, TaskError};
+use crate::archive::hosts;
 use crate::archive::paths::{absolute, as_stored, composed, folded};
+use crate::computers::facts::signer_of;
+use crate::computers::{CURRENT_MS, own_devices};
 use crate::human;
 use crate::os::NameBytes;
 use crate::session::{ListedSnapshot, Session, State, latest};
@@ -97,16 +100,75 @@ fn forms(path: &OsString) -> [PathBuf; 2] {
     [Path::new("/").join(path), as_stored(&followed)]
 }
 
+/// Whether a snapshot overlaps each of the typed paths, which are given by their [`forms`].
+fn overlaps_all(snapshot: &Snapshot, typed: &[[PathBuf; 2]]) -> bool {
+    let overlaps = |path: &PathBuf| {
+        covers(snapshot, path) || snapshot.paths.iter().any(|own| is_within(own, path.as_os_str().as_bytes()))
+    };
+    typed.iter().all(|forms| forms.iter().any(overlaps))
+}
+
 /// Limits 'latest' to the snapshots that overlap each of these paths, if there are any.
 pub fn keep_those_of(kept: &mut Vec<ListedSnapshot>, name: &str, paths: &[OsString]) {
     let forms: Vec<_> = paths.iter().map(forms).collect();
-    let has = |snapshot: &Snapshot, path: &Path| {
-        covers(snapshot, path) || snapshot.paths.iter().any(|own| is_within(own, path.as_os_str().as_bytes()))
-    };
-    let has_all = |kept: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| has(&kept.snapshot, path)));
-    if name == "latest" && kept.iter().any(has_all) {
-        kept.retain(has_all);
+    if name == "latest" && kept.iter().any(|kept| overlaps_all(&kept.snapshot, &forms)) {
+        kept.retain(|kept| overlaps_all(&kept.snapshot, &forms));
     }
+}
+
+/// Like [`pick`], for a command that reads these `paths`. Then "latest" is this computer's own backup of them, if it
+/// has a current one, and otherwise the newest backup of them.
+pub fn pick_for<'k>(
+    observer: &dyn Observer,
+    session: &Session,
+    kept: &'k [ListedSnapshot],
+    name: &str,
+    paths: &[OsString],
+) -> Result<&'k ListedSnapshot, TaskError> {
+    if name != "latest" || paths.is_empty() {
+        return pick(observer, session, kept, name);
+    }
+    let mut candidates = current_backups(session, kept, paths);
+    if candidates.is_empty() {
+        candidates = kept.to_vec();
+        keep_those_of(&mut candidates, name, paths);
+    }
+    let picked = pick(observer, session, &candidates, name)?;
+    kept.iter().find(|listed| listed.key == picked.key).ok_or(TaskError::NoSnapshot)
+}
+
+/// This computer's backups of these paths, or else its predecessor's. There are none if it has stopped backing them up.
+fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
+    let now_ms = session.now_ms();
+    let devices = own_devices(session);
+    let predecessors = session.folder().predecessors();
+    let is_own = |listed: &ListedSnapshot| match signer_of(listed) {
+        Some(signer) => devices.contains(&signer),
+        None => hosts::is_noted(session, &listed.snapshot.host),
+    };
+    let is_inherited = |listed: &ListedSnapshot| {
+        session.owns(listed) && signer_of(listed).is_some_and(|it| predecessors.contains(&it))
+    };
+    let made_ms = |listed: &ListedSnapshot| {
+        let snapshot = &listed.snapshot;
+        (snapshot.complete && !snapshot.is_ahead(now_ms) && !snapshot.is_of_present_files())
+            .then(|| snapshot.made_ms(now_ms))
+    };
+    // Without a schedule, no backup shows that the computer has given other folders up.
+    let mut current_since_ms = 0;
+    if session.folder().owners_or_own().nightly_profile().exists() {
+        let last_ms = kept.iter().filter(|listed| is_own(listed)).filter_map(made_ms).max();
+        current_since_ms = last_ms.unwrap_or(0).saturating_sub(CURRENT_MS);
+    }
+    let forms: Vec<_> = paths.iter().map(forms).collect();
+    for is_made in [&is_own as &dyn Fn(&ListedSnapshot) -> bool, &is_inherited] {
+        let backups =
+            Vec::from_iter(kept.iter().filter(|it| is_made(it) && overlaps_all(&it.snapshot, &forms)).cloned());
+        if backups.iter().filter_map(made_ms).any(|made_ms| made_ms >= current_since_ms) {
+            return backups;
+        }
+    }
+    Vec::new()
 }
 
 /// Finds `name` among snapshots sorted by time. It is "latest", or the first digits of an id.

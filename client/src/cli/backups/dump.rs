@@ -22,7 +22,7 @@ use crate::session::home::expanded;
 use crate::tasks::TaskError;
 use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
 use crate::tasks::lookup::find_of_machine;
-use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::selection::pick_for;
 use crate::vault::entry::{Entry, Kind};
 use crate::{ExitCode, human};
 
@@ -69,9 +69,8 @@ pub(crate) async fn dump(context: &Context<'_>, mut dump: Dump) -> anyhow::Resul
     dump.target = dump.target.map(expanded);
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let mut kept = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
-    keep_those_of(&mut kept, &dump.snapshot, std::slice::from_ref(&dump.source));
-    let picked = pick(context.screen, &session, &kept, &dump.snapshot)?;
+    let kept = dump.filter.filter().among(&context.snapshots(&session, &state).await?)?;
+    let picked = pick_for(context.screen, &session, &kept, &dump.snapshot, std::slice::from_ref(&dump.source))?;
     let reader = session.reader(&state.at(&picked.snapshot));
     let (key, entry) = find_of_machine(&reader, &dump.source).await?;
     if dump.snapshot == "latest" {

@@ -27,7 +27,7 @@ use crate::session::home::expanded;
 use crate::session::{Reader, Session, SessionError, State};
 use crate::tasks::browse::PRESENT;
 use crate::tasks::lookup::{find, find_of_machine, has_log};
-use crate::tasks::selection::{keep_those_of, pick};
+use crate::tasks::selection::pick_for;
 use crate::tasks::waiting;
 use crate::vault::entry::{Entry, Kind};
 use crate::{ExitCode, human};
@@ -115,10 +115,9 @@ async fn choose(
         }
     }
     let name = source.unwrap_or("latest");
-    let mut all = context.snapshots(session, state).await?;
+    let all = context.snapshots(session, state).await?;
     ensure!(!all.is_empty(), missing("the vault"));
-    keep_those_of(&mut all, name, &[path.into()]);
-    let snapshot = &pick(context.screen, session, &all, name)?.snapshot;
+    let snapshot = &pick_for(context.screen, session, &all, name, &[path.into()])?.snapshot;
     let origin =
         format!("the backup of {} on {}", human::name(snapshot.host.as_bytes()), human::date(snapshot.time_ms));
     let reader = session.reader(&state.at(snapshot));

@@ -23,7 +23,7 @@ use crate::os::names;
 use crate::session::home::expanded;
 use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::tasks::lookup::find_of_machine;
-use crate::tasks::selection::{keep_those_of, last_quiet_version, pick};
+use crate::tasks::selection::{keep_those_of, last_quiet_version, pick, pick_for};
 use crate::tasks::{TaskError, Unobserved};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gap, GapKind};
@@ -102,7 +102,6 @@ async fn candidates(
         anyhow::ensure!(!all.is_empty(), Missing(format!("no snapshot is that old{}", oldest.unwrap_or_default())));
         args.snapshot = "latest".into();
     }
-    keep_those_of(&mut all, &args.snapshot, &args.paths);
     if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
         all.extend(session.past().await.forgotten(state).await?);
     }
@@ -118,8 +117,9 @@ fn pattern_arguments(include: Vec<String>, exclude: Vec<String>) -> Vec<Pattern>
 pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state_at(&session, args.at, false).await?;
-    let all = candidates(context, (&session, &state), &mut args).await?;
-    let kept = pick(context.screen, &session, &all, &args.snapshot)?;
+    let mut all = candidates(context, (&session, &state), &mut args).await?;
+    let kept = &pick_for(context.screen, &session, &all, &args.snapshot, &args.paths)?.clone();
+    keep_those_of(&mut all, &args.snapshot, &args.paths);
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
     let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };

@@ -57,7 +57,7 @@ impl VaultFolder {
     }
 
     /// The devices of the computer whose files this one has taken over, unless that was stolen.
-    pub(in crate::session) fn predecessors(&self) -> Vec<DeviceId> {
+    pub(crate) fn predecessors(&self) -> Vec<DeviceId> {
         let plan = self.recovery_standing().unwrap_or_default().plan;
         plan.devices.iter().filter(|_| !plan.is_stolen).flat_map(|id| id.parse()).collect()
     }
