@@ -167,7 +167,7 @@ fn each_file_comes_back_or_its_member_is_told() {
     let year = life::household::live(&LifeSeed::whole(sim::seed(1)), 45, true).unwrap();
     assert_eq!(year.chronicle.faults, BTreeMap::new(), "{:?}", year.notices);
     assert!(year.judged.0 > 1000 && year.judged.1 > 100 && !year.notices.is_empty(), "{year:?}");
-    assert!(year.moved > 50 && year.remedied.contains("stopped"), "{year:?}");
+    assert!(year.moved > 50 && year.deletions_listed > 0 && year.remedied.contains("stopped"), "{year:?}");
 }
 
 #[test]

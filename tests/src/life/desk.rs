@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use jiff::tz::TimeZone;
 use potluck::cli::Exit;
-use potluck::session::{Home, VaultFolder};
+use potluck::session::{Environment, Home, VaultFolder};
 use potluck_engine::agent::{AgentFile, Circumstances, Journal, Next, Settings, Told};
+use potluck_engine::os::simulated;
 use potluck_proto::notice::Notice;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 
@@ -148,6 +149,19 @@ impl Desk {
         let exit = self.attempt(words).await?;
         ensure!(exit.code == 0, "{words:?}: {exit:?}");
         Ok(exit)
+    }
+
+    /// Runs `work` as one process of a device.
+    pub(super) async fn as_process<T>(
+        &self,
+        device: &Device,
+        work: impl AsyncFnOnce(Environment, VaultFolder) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let (environment, sockets) = self.processes.environments(&self.cluster, device.ip);
+        let folder = Home::at(device.home.clone()).vault("default")?;
+        let result = simulated::on(device.host.clone(), Box::pin(work(environment(), folder))).await;
+        sockets.close();
+        result
     }
 
     /// Does what the agent's loop does. Returns the new notices.

@@ -1,13 +1,14 @@
 //! A seeded year of one home folder under the agent, with an oracle that judges files.
 //!
 //! `folder` has the files and what happens to them, and `computers` the member's changing computers. `judge` has the
-//! rules for files, and `problems` those for what the member is told. The oracle sees only what a member sees: the
-//! notices, the disks, and the results of commands.
+//! rules for files, `problems` those for what the member is told, and `history` those for the lists of the web UI. The
+//! oracle sees only what a member sees: the notices, the disks, those lists, and the results of commands.
 
 mod computers;
 mod databases;
 mod folder;
 mod habits;
+mod history;
 mod judge;
 mod problems;
 
@@ -48,6 +49,8 @@ pub struct Household {
     pub crowded_days: u32,
     /// How many files were compared after they had come over to a new computer.
     pub moved: u64,
+    /// How many files the lists of deleted files had.
+    pub deletions_listed: u64,
     /// The kinds of problems whose remedy was carried out.
     pub remedied: BTreeSet<String>,
     /// Those whose remedy needs a real machine.
@@ -73,6 +76,7 @@ enum Mishap {
     Scrambled,
     PhotosMoved,
     ListChanged,
+    ExclusionChanged,
     HostRenamed,
     ClockAhead { days: i64 },
     SwitchedOff { days: u32 },
@@ -98,12 +102,13 @@ impl Mishap {
             28..=33 => Self::LidClosed { after_ms: rng.random_range(1..1500) },
             34 => Self::Begins(Trouble::Server),
             35 | 36 => Self::Begins(Trouble::Rot),
+            37..=39 => Self::ExclusionChanged,
             _ => return None,
         })
     }
 }
 
-/// Lives so many days. Without `has_trouble` the member only adds, edits and deletes a few files.
+/// Lives so many days. Without `has_trouble` the member only changes a few files, and sometimes the selection.
 pub fn live(life: &LifeSeed, days: u32, has_trouble: bool) -> anyhow::Result<Household> {
     desk::simulate("year", life.seed, days, async |network, top| {
         year(Desk::set_up(network, top, life.seed, MACHINES, "30d").await?, life, days, has_trouble).await
@@ -138,6 +143,11 @@ async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> 
         if day == lost_on && has_trouble {
             folder.scramble()?;
         }
+        // Each recovery follows a change of the selection, and the selection changes again on the new computer.
+        if [replaced_on, lost_on].iter().any(|on| day + 2 == *on || day == on + 3) {
+            folder.change_the_list();
+            folder.change_the_exclusion();
+        }
         let may_happen = has_trouble && day > 2 && !changes_computer && life.has(day as usize);
         let mut closes_after_ms = None;
         if let Some(mishap) = Mishap::draw(rng).filter(|_| may_happen) {
@@ -148,6 +158,7 @@ async fn year(mut desk: Desk, life: &LifeSeed, days: u32, has_trouble: bool) -> 
                 Mishap::Scrambled => folder.scramble()?,
                 Mishap::PhotosMoved => folder.rename()?,
                 Mishap::ListChanged => folder.change_the_list(),
+                Mishap::ExclusionChanged => folder.change_the_exclusion(),
                 Mishap::HostRenamed => desk.device.host = format!("desk-{day}.example"),
                 Mishap::ClockAhead { days } => desk.processes.ahead_ms = DAY_MS * days,
                 Mishap::SwitchedOff { days } => off_until = day + days,
@@ -205,10 +216,13 @@ impl Member {
         let status = inbox.compare(desk, &notices, judge).await?;
         let vault = desk.vault.profile()?.vault;
         let room = ROOM.saturating_sub((0..MACHINES).map(|it| desk.cluster.store(it).owned(&vault)).sum::<u64>() / 2);
-        judge.hear((folder, &before), (room, desk.processes.ahead_ms != 0), notices);
+        judge.hear(folder, (room, desk.processes.ahead_ms != 0), notices);
         desk.processes.ahead_ms = 0;
         if last_run_ms(desk) != run_before {
             judge.after_backup(desk, folder, before, &status).await?;
+            if self.day % 5 == 1 {
+                self.check_history().await?;
+            }
         }
         Ok(())
     }

@@ -89,6 +89,9 @@ impl Member {
         if self.inbox.told_on.get("shrunk") == Some(&self.day) && !notes.iter().any(|it| it.contains("--backup")) {
             self.judge.fault("a recovery does not name a large loss", format!("{notes:?}"));
         }
+        if !self.judge.has_had_loss_lately() && notes.iter().any(|it| it.contains("--backup")) {
+            self.judge.fault("a recovery names a loss that has not happened", format!("{notes:?}"));
+        }
         self.move_in(lost).await
     }
 

@@ -77,6 +77,7 @@ pub(super) struct Folder {
     files: BTreeMap<PathBuf, Version>,
     databases: Rc<[Database; 2]>,
     keeps_music: bool,
+    excludes_photos: bool,
     /// The first and the last day of each.
     pub(super) troubles: BTreeMap<Trouble, (u32, u32)>,
 }
@@ -94,6 +95,7 @@ impl Folder {
             files,
             databases,
             keeps_music: false,
+            excludes_photos: false,
             troubles,
         };
         for (place, count) in [("home/Letters", 25), ("home/Photos", 25), ("disk/Archive", 5), ("music", 3)] {
@@ -239,17 +241,37 @@ impl Folder {
         self.keeps_music = !self.keeps_music;
     }
 
+    pub(super) fn change_the_exclusion(&mut self) {
+        self.excludes_photos = !self.excludes_photos;
+    }
+
+    fn excluded(&self) -> Option<PathBuf> {
+        self.excludes_photos.then(|| self.top.join("home/Photos"))
+    }
+
+    /// Whether a file exists, selected or not.
+    pub(super) fn has(&self, path: &Path) -> bool {
+        self.files.contains_key(path)
+    }
+
+    /// Whether a version is gone from the disks, selected or not.
+    pub(super) fn has_lost(&self, version: &Version) -> bool {
+        self.files.values().all(|other| other.number != version.number)
+    }
+
     pub(super) fn profile(&self) -> String {
         let places = ["home", "disk/Archive", "music"].map(|place| text(&self.top.join(place)));
         format!(
-            "[backup]\nexclude-kind = ['trash', 'caches']\npaths = {:?}\n",
-            &places[..2 + usize::from(self.keeps_music)]
+            "[backup]\nexclude-kind = ['trash', 'caches']\npaths = {:?}\nexclude-path = {:?}\n",
+            &places[..2 + usize::from(self.keeps_music)],
+            self.excluded().as_slice(),
         )
     }
 
     pub(super) fn expected(&self) -> Expected {
         let mut files = self.files.clone();
         files.retain(|path, _| self.keeps_music || !path.starts_with(self.top.join("music")));
+        files.retain(|path, _| self.excluded().is_none_or(|excluded| !path.starts_with(excluded)));
         let databases = self.databases.iter().map(|it| (it.path.clone(), it.committed.get()));
         Expected { files, databases: databases.collect() }
     }

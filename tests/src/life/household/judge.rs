@@ -2,7 +2,8 @@
 //!
 //! 1. After a backup each file comes back as it was, or the member has had a notice and `status` is not Yes.
 //! 2. A version that vanished less than 90 days ago can be found and restored, unless a notice has said otherwise.
-//! 3. Each notice has a cause, and a member without trouble gets at most two.
+//! 3. Each notice has a cause, and a member without trouble gets at most two. There is no alarm without a real loss: a
+//!    file that is only no longer selected is not lost.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -75,17 +76,23 @@ impl Judge {
         self.laptop_on.is_some_and(|on| self.day >= on + 2)
     }
 
+    /// Whether a recovery may name a large loss. It names those of the last 30 days.
+    pub(super) fn has_had_loss_lately(&self) -> bool {
+        self.loss_seen_on.is_some_and(|on| self.day <= on + 31)
+    }
+
+    /// The paths of the vanished files that a backup must still have.
+    pub(super) fn surely_kept(&self) -> impl Iterator<Item = &Path> {
+        let is_kept = |on: u32| self.warned_on.is_none() && self.day < on + KEPT_DAYS;
+        self.vanished.iter().filter(move |(.., on)| is_kept(*on)).map(|(path, ..)| path.as_path())
+    }
+
     /// `room` is what the nodes' disks show to be left of the quota.
-    pub(super) fn hear(
-        &mut self,
-        (folder, now): (&Folder, &Expected),
-        (room, is_clock_wrong): (u64, bool),
-        notices: Vec<Notice>,
-    ) {
+    pub(super) fn hear(&mut self, folder: &Folder, (room, is_clock_wrong): (u64, bool), notices: Vec<Notice>) {
         let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
-        if self.stored.values().filter(|version| now.lacks(version)).count() >= MANY {
+        if self.stored.values().filter(|version| folder.has_lost(version)).count() >= MANY {
             self.loss_seen_on = Some(day);
         }
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
@@ -100,8 +107,7 @@ impl Judge {
                 "thinning" => had(GROWTH_DAYS, Trouble::Films) || room < ROOM / 2,
                 // One reminder follows.
                 "shrunk" => within(8, self.loss_seen_on),
-                // A recovery names the losses of the last 30 days.
-                "recovered" => within(31, self.loss_seen_on),
+                "recovered" => self.has_had_loss_lately(),
                 "overdue" => self.has_laptop_stopped(),
                 "upkeep" => within(0, self.wrong_clock_on),
                 _ => false,

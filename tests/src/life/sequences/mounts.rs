@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use potluck::session::{Environment, Home, Reader, Session, VaultFolder};
+use potluck::session::{Environment, Reader, Session};
 use potluck::vault::entry::{Entry, Kind};
-use potluck_engine::os::simulated;
 use potluck_engine::session::is_loss;
 use potluck_engine::volume::view::{Access, Caller, New, SetStat};
 use potluck_engine::volume::{Event, Settings, Staging, Volume, VolumeError};
@@ -39,19 +38,6 @@ pub(super) enum Connectivity {
 pub(super) struct VaultFiles {
     pub(super) readable: FileSet,
     pub(super) lost: BTreeSet<String>,
-}
-
-/// Runs `work` as one process of a device.
-async fn as_process<T>(
-    desk: &Desk,
-    device: &Device,
-    work: impl AsyncFnOnce(Environment, VaultFolder) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let (environment, sockets) = desk.processes.environments(&desk.cluster, device.ip);
-    let folder = Home::at(device.home.clone()).vault("default")?;
-    let result = simulated::on(device.host.clone(), Box::pin(work(environment(), folder))).await;
-    sockets.close();
-    result
 }
 
 /// Mounts, makes the changes, and unmounts. Online, that uploads them with all that earlier mounts have left.
@@ -88,12 +74,13 @@ pub(super) async fn mount(
         while let Ok(event) = events.try_recv() {
             tracing::info!(device.host, ?event);
             if let Event::Conflict(conflict) = event {
-                conflicts.extend([conflict.path, conflict.copy].map(|name| String::from_utf8_lossy(&name).into_owned()));
+                conflicts
+                    .extend([conflict.path, conflict.copy].map(|name| String::from_utf8_lossy(&name).into_owned()));
             }
         }
         anyhow::Ok(conflicts)
     };
-    as_process(desk, device, work).await.with_context(|| format!("the mount of {}", device.host))
+    desk.as_process(device, work).await.with_context(|| format!("the mount of {}", device.host))
 }
 
 async fn upload(volume: &Volume) -> anyhow::Result<()> {
@@ -163,7 +150,7 @@ async fn find_or_create(volume: &Volume, parent: u64, name: &[u8], kind: Kind) -
 
 /// Reads every live file from the nodes, past any mount's cache.
 pub(super) async fn read_live_files(desk: &Desk, device: &Device) -> anyhow::Result<VaultFiles> {
-    as_process(desk, device, async |environment, folder| {
+    desk.as_process(device, async |environment, folder| {
         let session = Session::open(&environment, folder, None).await?;
         let files = read_files(&session.reader(&session.state().await?), |_| true).await;
         session.close().await;
@@ -178,7 +165,7 @@ pub(super) async fn missing_from_snapshots(
     device: &Device,
     mut wanted: BTreeSet<Bytes>,
 ) -> anyhow::Result<BTreeSet<Bytes>> {
-    as_process(desk, device, async |environment, folder| {
+    desk.as_process(device, async |environment, folder| {
         let session = Session::open(&environment, folder, None).await?;
         let state = session.state().await?;
         for listed in session.snapshots(&state).await?.iter().rev() {
