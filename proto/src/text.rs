@@ -12,8 +12,9 @@ use std::fmt;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use encoding_rs::UTF_8;
 use unicode_normalization::UnicodeNormalization;
-use zeroize::Zeroizing;
+use zeroize::{Zeroize, Zeroizing};
 
 /// The byte order mark in UTF-8.
 const MARK: &[u8] = "\u{feff}".as_bytes();
@@ -36,6 +37,48 @@ const TOKENS_LIMIT: usize = 16;
 
 /// Quotation marks of keyboards and word processors. Languages differ in which of a kind opens and which closes.
 const QUOTES: [&[char]; 3] = [&['"', '“', '”', '„'], &['\'', '‘', '’', '‚'], &['«', '»']];
+
+/// Bytes that were decoded as text, with U+FFFD for each invalid sequence. A copy is wiped when it is dropped.
+///
+/// This is the only place where Potluck decodes the contents of a file.
+pub struct Decoded<'a> {
+    text: Cow<'a, str>,
+    is_utf8: bool,
+    has_errors: bool,
+}
+
+impl<'a> Decoded<'a> {
+    /// Decodes UTF-8, or UTF-16 with a byte order mark. The mark is removed.
+    #[must_use]
+    pub fn new(bytes: &'a [u8]) -> Self {
+        let (text, encoding, has_errors) = UTF_8.decode(bytes);
+        Self { text, is_utf8: encoding == UTF_8, has_errors }
+    }
+
+    /// The whole text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// The number of the first line with an invalid sequence, counted from 1.
+    #[must_use]
+    pub fn first_invalid_line(&self) -> Option<usize> {
+        if !self.has_errors {
+            return None;
+        }
+        let offset = self.text.find(char::REPLACEMENT_CHARACTER)?;
+        Some(line_after(&self.text.as_bytes()[..offset]))
+    }
+}
+
+impl Drop for Decoded<'_> {
+    fn drop(&mut self) {
+        if let Cow::Owned(text) = &mut self.text {
+            text.zeroize();
+        }
+    }
+}
 
 /// A file's text, without byte order marks and with `\n` as its only line end. It is wiped when it is dropped.
 pub struct Text(Zeroizing<Vec<u8>>);
@@ -75,15 +118,7 @@ impl Text {
         if source.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
             return Err(TextError::TooLong(limit));
         }
-        Self::decode(bytes)
-    }
-
-    fn decode(bytes: Zeroizing<Vec<u8>>) -> Result<Self, TextError> {
-        let mut bytes = match bytes.as_slice() {
-            [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes)?,
-            [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes)?,
-            _ => bytes,
-        };
+        let mut bytes = transcoded(&bytes)?.unwrap_or(bytes);
         unify(&mut bytes);
         match bytes.iter().position(|byte| *byte == 0) {
             Some(offset) => Err(TextError::Nul(line_after(&bytes[..offset]))),
@@ -127,14 +162,16 @@ impl<'a> Line<'a> {
     }
 }
 
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<Vec<u8>>, TextError> {
-    let (pairs, odd) = bytes.as_chunks();
-    let mut text = Zeroizing::new(Vec::with_capacity(3 * pairs.len()));
-    for letter in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        let letter = letter.map_err(|_| TextError::Encoding(line_after(&text)))?;
-        text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+/// The bytes in UTF-8; `None` if they need no conversion.
+fn transcoded(bytes: &[u8]) -> Result<Option<Zeroizing<Vec<u8>>>, TextError> {
+    let decoded = Decoded::new(bytes);
+    if decoded.is_utf8 {
+        return Ok(None);
     }
-    if odd.is_empty() { Ok(text) } else { Err(TextError::Encoding(line_after(&text))) }
+    match decoded.first_invalid_line() {
+        Some(line) => Err(TextError::Encoding(line)),
+        None => Ok(Some(Zeroizing::new(decoded.as_str().into()))),
+    }
 }
 
 /// Converts line ends to `\n`. Drops byte order marks at the start of any line, as concatenated files have them.

@@ -2,7 +2,6 @@
 
 mod desktops;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use potluck_proto::human::decimal;
@@ -42,10 +41,19 @@ pub struct Trace {
 
 /// A line that is not a session.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: \"{text}\" is no session: write the node's name, and from when to when it was up, in seconds")]
+#[error("line {line}: \"{text}\" {fault}")]
 pub struct TraceError {
     line: usize,
     text: String,
+    fault: LineFault,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum LineFault {
+    #[error("is no session: write the node's name, and from when to when it was up, in seconds")]
+    NoSession,
+    #[error("is not UTF-8: save the file as UTF-8")]
+    Encoding,
 }
 
 impl Trace {
@@ -55,10 +63,11 @@ impl Trace {
         let (mut nodes, mut heading) = (BTreeMap::<String, Vec<(u64, u64)>>::new(), None);
         let mut spellings = BTreeMap::new();
         for line in text.lines() {
-            // Names only have to be distinct, so Latin-1 will do for any legacy encoding.
-            let text = line.as_str().map_or_else(|_| line.bytes.iter().copied().map(char::from).collect(), Cow::from);
-            let wrong = || TraceError { line: line.number, text: excerpt(&text) };
+            let text = String::from_utf8_lossy(line.bytes);
+            let wrong = || TraceError { line: line.number, text: excerpt(&text), fault: LineFault::NoSession };
             match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
+                // Names that differ only in undecodable letters would count as one node.
+                Some(_) if line.as_str().is_err() => return Err(TraceError { fault: LineFault::Encoding, ..wrong() }),
                 Some((name, _)) if !nodes.is_empty() && SUMS.contains(&key(name).as_str()) => return Err(wrong()),
                 // A machine that was seen only once.
                 Some((_, (begin, end))) if begin == end => {}
@@ -188,6 +197,13 @@ mod tests {
         {
             assert_eq!(parse(unclear).unwrap_err().line, 1, "{unclear}");
         }
+    }
+
+    #[test]
+    fn names_in_a_legacy_encoding_are_refused() {
+        let text = Text::read(&b"Ger\xe4t;Beginn;Ende\nK\xfcche;0;9\nK\xf6che;0;9"[..], TRACE_LIMIT).unwrap();
+        let error = Trace::parse(&text).unwrap_err();
+        assert_eq!((error.line, error.fault), (2, LineFault::Encoding));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use bip39::{Language, Mnemonic};
 use potluck_proto::id::{ClusterId, VaultId};
 use potluck_proto::key::SecretKey;
+use potluck_proto::text::{Decoded, tokens};
 use zeroize::Zeroizing;
 
 use crate::session::Session;
@@ -29,7 +30,7 @@ const WORD_LEN: RangeInclusive<usize> = 3..=8;
 const COLUMNS: [usize; 7] = [1, 2, 3, 4, 6, 8, 12];
 
 /// How a long device token begins.
-const TOKEN_START: &[u8] = b"potdevice1";
+const TOKEN_START: &str = "potdevice1";
 
 /// What a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -81,17 +82,22 @@ impl Secrets {
         if !may_hold_one(&bytes[..bytes.len().min(HEAD_LEN)]) {
             return None;
         }
-        if self.is_key_file(bytes) || self.has_token(bytes) {
+        if self.is_key_file(bytes) {
             return Some(Secret::DeviceKey);
         }
-        let first_word = bytes.iter().position(u8::is_ascii_alphabetic).unwrap_or(0);
-        if bytes[first_word..].starts_with(Secret::GATEWAY_MARK.as_bytes()) {
-            return Some(Secret::GatewayKey);
+        self.in_text(Decoded::new(bytes).as_str())
+    }
+
+    fn in_text(&self, text: &str) -> Option<Secret> {
+        // The words come first, as they give the most away.
+        if let Some(secret) = self.in_words(text.as_bytes()) {
+            return Some(secret);
         }
-        // In UTF-16, every other byte of these letters is 0.
-        let narrow =
-            is_wide(bytes).then(|| Zeroizing::new(Vec::from_iter(bytes.iter().copied().filter(|byte| *byte != 0))));
-        self.in_words(narrow.as_ref().map_or(bytes, |narrow| narrow))
+        if self.has_token(text) {
+            return Some(Secret::DeviceKey);
+        }
+        let from_first_word = text.trim_start_matches(|letter: char| !letter.is_ascii_alphabetic());
+        from_first_word.starts_with(Secret::GATEWAY_MARK).then_some(Secret::GatewayKey)
     }
 
     fn is_cluster_key(&self, seed: &[u8; KEY_LEN]) -> bool {
@@ -102,10 +108,13 @@ impl Secrets {
         keyfile::read(bytes, None).is_ok_and(|secrets| secrets.vault.keys().vault() == self.vault)
     }
 
-    fn has_token(&self, bytes: &[u8]) -> bool {
-        let Some(start) = bytes.windows(TOKEN_START.len()).position(|start| start == TOKEN_START) else { return false };
-        let text = Zeroizing::new(String::from_utf8_lossy(&bytes[start..]).into_owned());
-        text.parse::<DeviceToken>().is_ok_and(|token| token.keys.vault() == self.vault)
+    fn has_token(&self, text: &str) -> bool {
+        // This spares nearly all files the normalization of their text.
+        if !text.contains(TOKEN_START) && !text.contains(&TOKEN_START.to_ascii_uppercase()) {
+            return false;
+        }
+        let found = tokens(text, TOKEN_START, DeviceToken::has_valid_checksum);
+        found.iter().any(|token| token.parse::<DeviceToken>().is_ok_and(|token| token.keys.vault() == self.vault))
     }
 
     /// Lengths alone rule out nearly all text, so that few words are looked up.
@@ -142,13 +151,8 @@ impl Secrets {
 /// Whether a file that begins so is text or a key file. This spares the search of photos and other binary data.
 pub(super) fn may_hold_one(head: &[u8]) -> bool {
     // A terminal's log has bells, backspaces and escapes.
-    let is_binary = |byte: &u8| matches!(byte, 0..=6 | 14..=26);
-    head.starts_with(&keyfile::MAGIC) || is_wide(head) || !head.iter().any(is_binary)
-}
-
-/// Whether it begins with the byte order mark of UTF-16.
-fn is_wide(bytes: &[u8]) -> bool {
-    bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff])
+    let is_binary = |byte: u8| matches!(byte, 0..=6 | 14..=26);
+    head.starts_with(&keyfile::MAGIC) || !Decoded::new(head).as_str().bytes().any(is_binary)
 }
 
 /// The word of the list, whatever the case of its letters.
@@ -168,6 +172,7 @@ fn seed(words: &[Option<&str>], columns: usize) -> Option<Zeroizing<[u8; KEY_LEN
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::cert::{DeviceCert, Rights, VaultCert};
     use rand::SeedableRng;
 
     use super::*;
@@ -181,6 +186,13 @@ mod tests {
         let cluster = SecretKey::from_seed(&CLUSTER_SEED).public().into();
         let secrets = Secrets { vault: secret.keys().vault(), cluster };
         (secret, secrets)
+    }
+
+    fn token(secret: &VaultSecret) -> String {
+        let device = SecretKey::from_seed(&[1; KEY_LEN]);
+        let cert = DeviceCert::issue(&secret.signing(), device.public().into(), Rights::READ, 0, 0);
+        let vault_cert = VaultCert::issue(&SecretKey::from_seed(&CLUSTER_SEED), secret.keys().vault(), 0, 0);
+        DeviceToken { device, keys: secret.keys(), cert, vault_cert, nodes: Vec::new() }.to_string()
     }
 
     #[test]
@@ -197,6 +209,30 @@ mod tests {
             let both = format!("{}\n{line}", other_secret.words().join(" "));
             assert_eq!([own, other].map(|secrets| secrets.find(both.as_bytes())), [Some(Secret::Words); 2]);
         }
+    }
+
+    #[test]
+    fn every_kind_of_secret_is_found_in_every_encoding() {
+        let (secret, own) = vault(1);
+        let (other_secret, _) = vault(2);
+        let both_tokens = format!("theirs: {}\nours: {}\n", token(&other_secret), token(&secret));
+        let texts = [
+            (secret.words().join(" "), Secret::Words),
+            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), Secret::ClusterKey),
+            (token(&secret).to_uppercase(), Secret::DeviceKey),
+            (both_tokens, Secret::DeviceKey),
+            (format!("{} = []\n# and more than a key's length", Secret::GATEWAY_MARK), Secret::GatewayKey),
+        ];
+        for (text, kind) in texts {
+            let marked = format!("\u{feff}{text}");
+            let little_endian = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let big_endian = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+            let with_latin_1 = [text.as_bytes(), b"\nGr\xfc\xdfe"].concat();
+            for bytes in [text.into_bytes(), marked.into_bytes(), little_endian, big_endian, with_latin_1] {
+                assert_eq!(own.find(&bytes), Some(kind), "{bytes:?}");
+            }
+        }
+        assert_eq!(own.find(token(&other_secret).as_bytes()), None);
     }
 
     #[test]

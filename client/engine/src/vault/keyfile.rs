@@ -203,7 +203,8 @@ fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
     let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
     let added = added.map(|(before, behind)| [before, &plain, behind].concat());
     let mut all = vec![plain.clone()];
-    for other in [passphrase.into(), decomposed(&plain)].into_iter().chain(added).map(Zeroizing::new) {
+    let with_mark = ["\u{feff}", passphrase.trim_start_matches('\u{feff}')].concat();
+    for other in [passphrase.into(), decomposed(&plain), with_mark].into_iter().chain(added).map(Zeroizing::new) {
         if !all.contains(&other) {
             all.push(other);
         }

@@ -133,12 +133,19 @@ impl fmt::Display for DeviceToken {
     }
 }
 
+impl DeviceToken {
+    /// Whether this text is exactly one token, in lower case.
+    pub(crate) fn has_valid_checksum(token: &str) -> bool {
+        body(token).is_some()
+    }
+}
+
 impl FromStr for DeviceToken {
     type Err = DeviceTokenError;
 
     fn from_str(text: &str) -> Result<Self, DeviceTokenError> {
         let prefix = format!("{PREFIX}1");
-        let body = match &tokens(text, &prefix, |token| body(token).is_some())[..] {
+        let body = match &tokens(text, &prefix, Self::has_valid_checksum)[..] {
             [] if !has_token_prefix(text, &prefix) => return Err(DeviceTokenError::Prefix),
             [_, _, ..] => return Err(DeviceTokenError::Several),
             found => found.first().and_then(|token| body(token)).ok_or(DeviceTokenError::Checksum)?,

@@ -1,13 +1,13 @@
 //! Reads a passphrase from a command, a file, the environment or the terminal. It never comes from an argument, which
 //! every user of the machine could read.
 
-use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::io::{ErrorKind, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail};
 use potluck_process::output::spawn_piped;
 use potluck_process::signals::forward_ctrl_c;
-use potluck_proto::text::{Text, TextError, excerpt};
+use potluck_proto::text::{Decoded, TextError, excerpt};
 use zeroize::Zeroizing;
 
 use crate::cli::failure::{Interrupted, NoPassphrase};
@@ -25,8 +25,8 @@ const USUAL_WAYS: &str = "--passphrase-file, --passphrase-command or POTLUCK_PAS
 /// Longest passphrase, in bytes.
 pub(crate) const LIMIT: usize = 1024;
 
-/// Longest file in UTF-16, in bytes: it is decoded as a whole.
-const UTF16_LIMIT: u64 = 64 << 10;
+/// Most bytes that are read of a file. The longest line fits in any encoding.
+const READ_LIMIT: usize = 4 * LIMIT;
 
 /// Shortest new passphrase, in characters. A thief with the key file could try all shorter ones.
 const SHORTEST: usize = 8;
@@ -141,7 +141,7 @@ fn at_terminal(prompt: &str, other_ways: &str) -> anyhow::Result<Zeroizing<Strin
     let answer = super::prompt::typed(|| forward_ctrl_c(|| rpassword::prompt_password(prompt)))?;
     answer.map(Zeroizing::new).map_err(|error| match error.kind() {
         // A command that catches signals survives Ctrl-C at the prompt.
-        std::io::ErrorKind::Interrupted => Interrupted.into(),
+        ErrorKind::Interrupted => Interrupted.into(),
         _ => missing(other_ways),
     })
 }
@@ -163,20 +163,25 @@ fn from_command(command: &str) -> anyhow::Result<Zeroizing<String>> {
     line.with_context(failed)
 }
 
-/// The first line, with any byte order mark and outer blanks: the key file normalizes it. Other lines are ignored.
-fn first_line(source: impl Read) -> anyhow::Result<Zeroizing<String>> {
-    let mut source = BufReader::new(source);
-    let mut line = Zeroizing::new(String::with_capacity(LIMIT + 2));
-    // UTF-8 never begins like a UTF-16 byte order mark.
-    if let [0xfe | 0xff, ..] = source.fill_buf()? {
-        line.extend(Text::read(source, UTF16_LIMIT)?.as_str()?.lines().next());
-    } else {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(LIMIT + 2));
-        source.take(LIMIT as u64 + 1).read_until(b'\n', &mut bytes)?;
-        line.push_str(str::from_utf8(&bytes).map_err(|_| TextError::Encoding(1))?.trim_end_matches(['\r', '\n']));
+/// The first line, with its outer blanks: the key file normalizes it. Other lines are ignored.
+fn first_line(mut source: impl Read) -> anyhow::Result<Zeroizing<String>> {
+    let mut bytes = Zeroizing::new([0; READ_LIMIT]);
+    let mut length = 0;
+    // A pipe may stay open after the line.
+    while length < READ_LIMIT && !Decoded::new(&bytes[..length]).as_str().contains('\n') {
+        match source.read(&mut bytes[length..]) {
+            Ok(0) => break,
+            Ok(count) => length += count,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error.into()),
+        }
     }
+    let decoded = Decoded::new(&bytes[..length]);
+    let line = decoded.as_str().lines().next().unwrap_or_default().trim_end_matches('\r');
+    let line = Zeroizing::new(line.to_owned());
     match line.len() {
         0 => bail!("its first line is empty"),
+        1..=LIMIT if decoded.first_invalid_line() == Some(1) => Err(TextError::Encoding(1).into()),
         1..=LIMIT => Ok(line),
         _ => bail!("its first line is longer than {LIMIT} bytes"),
     }
@@ -191,6 +196,8 @@ mod tests {
         assert_eq!(*first_line(&b"open sesame\r\nrest"[..]).unwrap(), "open sesame");
         assert_eq!(*first_line(&b" spaces stay "[..]).unwrap(), " spaces stay ");
         assert_eq!(*first_line(&b"\xff\xfe#\0\xfc\0\r\0\n\0x\0"[..]).unwrap(), "#ü");
+        // The letter U+4E0A contains the byte of a line feed, and a pipe may deliver it in parts.
+        assert_eq!(*first_line((&b"\xff\xfe\x0a"[..]).chain(&b"\x4e\n\0"[..])).unwrap(), "上");
         assert_eq!(*first_line(&b"key\n\0\xff"[..]).unwrap(), "key");
         assert!(long_enough("\u{feff}short   ").is_err());
         assert!(first_line(&b"\n"[..]).is_err());
