@@ -1,5 +1,6 @@
 //! `potluck agent`, `pause` and `resume`.
 
+mod devices;
 mod look;
 mod set;
 mod work;
@@ -66,6 +67,18 @@ enum AgentCommand {
     /// Print the status, with a key that needs no passphrase
     #[command(hide = true)]
     Verdict,
+    /// Add a device; standard input has the words
+    #[command(hide = true)]
+    AddDevice {
+        /// Its name
+        name: String,
+    },
+    /// Revoke a device; standard input has the words
+    #[command(hide = true)]
+    RevokeDevice {
+        /// Its name
+        name: String,
+    },
     /// Set this computer up, with questions and answers as lines of JSON
     #[cfg(feature = "embedded")]
     #[command(hide = true)]
@@ -158,6 +171,8 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
             object["page"] = json!(status.for_page());
             screen.object(&object)?
         }
+        Some(AgentCommand::AddDevice { name }) => Box::pin(devices::add(context, &name)).await?,
+        Some(AgentCommand::RevokeDevice { name }) => Box::pin(devices::revoke(context, &name)).await?,
         #[cfg(feature = "embedded")]
         Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
         #[cfg(feature = "embedded")]

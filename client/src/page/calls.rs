@@ -30,7 +30,6 @@ use crate::operations::selection::{Selection, keep_targets};
 use crate::session::home::expanded;
 use crate::session::{Choices, Copies, Session, VaultFolder};
 use crate::vault::gaps::GapKind;
-use crate::vault::keys::VaultSecret;
 
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
@@ -157,15 +156,11 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         }
         Call::TestNotices => json!(test_notices(vault).await?),
         Call::Devices => devices(&visit.open(false).await?.session).await?,
-        Call::AddDevice { name, words } => {
-            let session = as_owner(&visit, words).await?;
-            let token = Box::pin(session.add_device(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
-            json!(session.shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string()))
-        }
+        Call::AddDevice { name, words } => change_device(&visit, "add-device", &name, words.into()).await?,
         Call::Revoke { name, words } => {
-            let session = as_owner(&visit, words).await?;
-            Box::pin(session.revoke_device(&name)).await?;
-            devices(&session).await?
+            change_device(&visit, "revoke-device", &name, words.into()).await?;
+            // The visit's own session may still have the keys from before the revocation.
+            devices(&visit.session().await?).await?
         }
     };
     Ok(Json(value).into_response())
@@ -269,14 +264,7 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
     )
 }
 
-/// The words go with this session.
-async fn as_owner(visit: &Visit, words: String) -> anyhow::Result<Session> {
-    let (words, session) = (Zeroizing::new(words), visit.session().await?);
-    if !session.is_owner() {
-        session.unlock(
-            VaultSecret::from_words(&words)
-                .context(Message::plain("this needs the 24 words of your recovery sheet"))?,
-        )?;
-    }
-    Ok(session)
+/// Relays the words to a child process, so that the agent never derives a key from them.
+async fn change_device(visit: &Visit, command: &str, name: &str, words: Zeroizing<String>) -> anyhow::Result<Value> {
+    guiding::run((&visit.program, &visit.vault), &["agent", command, "--", name], &words).await
 }

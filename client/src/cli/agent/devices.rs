@@ -1,0 +1,39 @@
+//! The web UI's changes to the list of devices. They need the 24 words, which the agent only relays to this process.
+
+use anyhow::Context as _;
+use potluck_engine::message::Message;
+use potluck_engine::nightly::unattended;
+use potluck_proto::cert::Rights;
+
+use crate::cli::context::Context;
+use crate::cli::terminal::prompt;
+use crate::session::Session;
+use crate::vault::keys::VaultSecret;
+
+/// Adds a device that may back up, and prints its token as a JSON string.
+pub(super) async fn add(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
+    let session = open_as_owner(context).await?;
+    let token = Box::pin(session.add_device(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
+    let text = session.shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
+    session.close().await;
+    Ok(context.screen.object(&text.into())?)
+}
+
+/// Revokes a device, and prints `null`.
+pub(super) async fn revoke(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
+    let session = open_as_owner(context).await?;
+    Box::pin(session.revoke_device(name)).await?;
+    session.close().await;
+    Ok(context.screen.object(&serde_json::Value::Null)?)
+}
+
+/// Opens the vault without a passphrase, and unlocks it with the words on standard input if it needs them.
+async fn open_as_owner(context: &Context<'_>) -> anyhow::Result<Session> {
+    let words = prompt::read_bounded(std::io::stdin().lock())?;
+    let session = Box::pin(Session::open(&context.environment, unattended(&context.folder()?)?, None)).await?;
+    if !session.is_owner() {
+        let secret = VaultSecret::from_words(&words);
+        session.unlock(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;
+    }
+    Ok(session)
+}
