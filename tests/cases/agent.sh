@@ -70,7 +70,7 @@ case_it_waits_on_a_low_battery() {
     echo Discharging >class/power_supply/BAT0/status
     echo 12 >class/power_supply/BAT0/capacity
     mount --bind class /sys/class
-    founds
+    founds --no-lock
     sleeps
     eventually logs 'waits for a fuller battery'
     echo 80 >class/power_supply/BAT0/capacity
@@ -79,7 +79,7 @@ case_it_waits_on_a_low_battery() {
 
 case_a_pause_stops_a_running_backup_which_then_goes_on() {
     needs pgrep
-    founds --no-backup --limit-upload 100kB
+    founds --no-lock --no-backup --limit-upload 100kB
     head -c 30M /dev/urandom >Photos/film
     potluck agent now
     eventually logs 'is at work, with [1-9].* done'
@@ -248,7 +248,7 @@ case_a_notice_of_files_without_room_says_when_room_returns() {
 }
 
 case_housekeeping_takes_only_its_own_and_frees_old_versions() {
-    founds
+    founds --no-lock
     old_backups
     old_backups --home keys/default/nightly --tag mine
     for _ in 1 2 3; do
@@ -285,7 +285,7 @@ case_a_released_set_up_deletes_nothing_until_it_is_asked() {
 
 case_a_dead_agent_or_a_slip_in_its_settings_is_no_secret() {
     listen
-    POTLUCK_PASSPHRASE='correct horse' founds
+    POTLUCK_PASSPHRASE='correct horse' founds --no-lock
     ends 1 grep -a horse "/proc/$(pid)/environ"
     works
     kill -9 "$(pid)"
@@ -307,7 +307,7 @@ case_a_dead_agent_or_a_slip_in_its_settings_is_no_secret() {
 
 case_the_agent_becomes_an_upgraded_program() {
     install -D "$(command -v potluck)" bin/potluck
-    by=bin/potluck founds
+    by=bin/potluck founds --no-lock
     agent=$(pid)
     install bin/potluck bin/new
     mv bin/new bin/potluck
@@ -318,7 +318,7 @@ case_the_agent_becomes_an_upgraded_program() {
 
 case_an_agent_that_renews_itself_can_be_stopped() {
     install -D "$(command -v potluck)" bin/potluck
-    by=bin/potluck founds
+    by=bin/potluck founds --no-lock
     agent=$(pid)
     # Like a large program on a busy machine, this one takes a while to start.
     printf '#!/bin/sh\ntouch "%s/renewing"\nsleep 2\nexec %s "$@"\n' "$here" "$(command -v potluck)" |
@@ -352,7 +352,7 @@ case_a_node_tells_of_a_silent_vault_and_a_name_stays_text() {
 
 case_another_user_cannot_use_the_code() {
     needs root curl
-    founds
+    founds --no-lock
     url=$(potluck open --print)
     enter=(curl --silent --fail -X POST -H "Authorization: Bearer ${url#*=}" "${url%#*}enter")
     ends 22 as_user "${enter[@]}"

@@ -191,7 +191,7 @@ case_a_node_that_has_only_just_died_is_replaced_beside_its_surviving_vault() {
     token=$(at ann potluck invite bob)
     crashes bob
     rm -r bob/keys/.node
-    ends 0 enters bob join "$token"
+    ends 0 enters bob join "$token" --words bob.txt
     says 'takes the place of "bob"'
     eventually eval "at ann potluck node status | grep '2 up of 2'"
     backs_up bob
@@ -204,7 +204,7 @@ case_a_delegate_replaces_a_machine_while_the_founder_is_away() {
         photo $name
         enters $name join "$(at ann potluck invite $name)"
     done
-    at ann potluck node delegate cat
+    at ann potluck node delegate cat <ann.txt.cluster
     eventually at cat potluck invite
     is_wiped 3
     crashes ann

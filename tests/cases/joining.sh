@@ -13,12 +13,12 @@ at_terminal() { NO_COLOR=1 python3 "$cases/terminal.py" "$@"; }
 # These nodes leave the case's process group.
 trap 'kill -9 $(awk 1 "$here"/*/keys/.node.pid 2>/dev/null) 2>/dev/null || true' EXIT
 
-# enters NAME PORT found|join [WORD...]: sets that person up, with one photo.
+# enters NAME PORT found|join [WORD...]: sets that person up, with one photo. With $unlocked, all words stay there.
 enters() {
     mkdir -p "$1/Photos"
     echo "$1's cat" >"$1/Photos/cat.jpg"
     as "$1" potluck "${@:3}" --yes --no-service --listen "$loopback:$2" --http off --space 2GB --name "$1" \
-        --sheet "$1.txt" --folder Photos
+        --sheet "$1.txt" --folder Photos ${unlocked:+--no-lock}
 }
 founds() { enters "$1" 4811 found; }
 joins() { enters "$1" "$2" join "$(as "${3:-ann}" potluck invite "$1")"; }
@@ -81,6 +81,7 @@ case_two_commands_at_a_terminal_make_the_first_snapshot() {
 }
 
 case_the_night_adds_and_cannot_delete() {
+    local unlocked=1
     POTLUCK_PASSPHRASE='correct horse' founds ann
     ends 0 as ann potluck run ann/keys/default/nightly.toml
     device=(--home "$here/ann/keys/default/nightly")
@@ -118,6 +119,7 @@ case_the_night_stores_no_secret() {
 }
 
 case_a_founder_still_finds_the_cluster_after_leaving() {
+    local unlocked=1
     export POTLUCK_SURVEY_INTERVAL=1s
     founds ann
     potluck node join "$(as ann potluck invite)" --data node2 --listen "$loopback:4812" --http off --capacity 2GB
@@ -190,6 +192,7 @@ outlives_the_founder() {
 }
 
 case_the_night_spreads_a_founders_first_backup_when_a_friend_has_come() {
+    local unlocked=1
     export POTLUCK_SURVEY_INTERVAL=1s
     ends 0 founds ann
     says 'first nightly backup after a friend'
@@ -206,6 +209,7 @@ case_the_night_spreads_a_founders_first_backup_when_a_friend_has_come() {
 }
 
 case_older_data_follows_a_third_machine_but_not_a_fourth_which_may_leave() {
+    local unlocked=1
     export POTLUCK_SURVEY_INTERVAL=1s
     founds ann
     joins bob 4812
@@ -263,6 +267,7 @@ case_a_slip_at_the_terminal_can_be_corrected() {
 }
 
 case_node_commands_find_the_node_that_has_joined() {
+    local unlocked=1
     founds ann
     joins bob 4812
     bob=$(as bob potluck node status | awk '$1 == "node" { print $2 }')
@@ -333,6 +338,7 @@ case_join_leaves_no_half_of_its_token_for_somebody_else() {
 }
 
 case_the_nights_device_ends_with_the_night_and_its_last_backup_stays_the_latest() {
+    local unlocked=1
     knowing() { POTLUCK_PASSPHRASE='correct horse' as ann "$@"; }
     copy_is_refused() { ends 4 potluck snapshots --home copy; }
     POTLUCK_PASSPHRASE='correct horse' founds ann
@@ -401,6 +407,7 @@ case_the_words_and_an_address_are_enough() {
 }
 
 case_wrong_words_and_a_dead_address_do_not_stand_in_the_way() {
+    local unlocked=1
     needs python3
     founds ann
     potluck node show-key --data "$(data ann)" >wrong.txt
@@ -412,6 +419,7 @@ case_wrong_words_and_a_dead_address_do_not_stand_in_the_way() {
 }
 
 case_a_new_machines_empty_backup_does_not_hide_the_old_one() {
+    local unlocked=1
     founds ann
     joins cat 4814
     joins bob 4812
@@ -455,6 +463,7 @@ case_a_drill_finds_a_file_that_differs() {
 }
 
 case_a_short_token_adds_a_device() {
+    local unlocked=1
     founds ann
     joins bob 4812
     eventually counts ann 2
@@ -472,6 +481,7 @@ case_a_short_token_adds_a_device() {
 }
 
 case_a_delegate_invites_without_the_founder_until_it_is_dismissed() {
+    local unlocked=1
     founds ann
     joins bob 4812
     joins cat 4813
@@ -502,6 +512,7 @@ case_a_delegate_invites_without_the_founder_until_it_is_dismissed() {
 }
 
 case_delegation_waits_for_released_nodes() {
+    local unlocked=1
     [ -n "${RELEASED:-}" ] || skip "needs RELEASED, the path of a released program"
     founds ann
     joins bob 4812
@@ -543,6 +554,7 @@ case_an_inviter_behind_a_router_is_reached_through_a_member() {
 }
 
 case_leaving_hands_the_data_over_first() {
+    local unlocked=1
     export POTLUCK_SURVEY_INTERVAL=1s
     founds ann
     ends 5 as ann potluck leave --yes
@@ -590,7 +602,7 @@ case_the_node_becomes_a_service_and_so_does_the_agent() {
     echo 212992 >buffers/wmem_max
     mount --bind buffers /proc/sys/net/core
     ends 0 as ann potluck found --yes --sheet ann.txt --listen "$loopback:4811" --http off --folder Photos --time 4:30 \
-        --disk 'a disk'
+        --disk 'a disk' --no-lock
     same "$(grep -o '.mem_max' /etc/sysctl.d/60-potluck.conf)" wmem_max
     ls 'a disk'/potluck-shards/*.segment
     grep -x "BindPaths=\"-$here/a disk/potluck-shards\"" /etc/systemd/system/potluck-node.service.d/disks.conf
@@ -653,6 +665,7 @@ case_the_founders_first_backup_is_spread_once_a_friend_has_joined() {
 }
 
 case_an_undeleted_vault_has_its_last_night_as_the_latest() {
+    local unlocked=1
     founds ann
     as ann potluck backup ann/Photos
     echo newer >ann/Photos/cat.jpg
@@ -664,6 +677,7 @@ case_an_undeleted_vault_has_its_last_night_as_the_latest() {
 }
 
 case_a_revoked_night_is_no_yes_and_join_replaces_it() {
+    local unlocked=1
     export POTLUCK_SURVEY_INTERVAL=1s
     founds ann
     joins bob 4812

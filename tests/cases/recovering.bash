@@ -37,7 +37,7 @@ has() { at "$1" mkdir -p "$(dirname "$2")" && at "$1" tee "$2" <<<"$3" >/dev/nul
 
 # enters NAME WORD...: `found` or `join` without a question. The whole home is kept, and the sheet is NAME.txt.
 enters() {
-    at "$1" potluck "${@:2}" --yes --lock --space 1GB --name "$1" --sheet sheet.txt
+    at "$1" potluck "${@:2}" --yes --space 1GB --name "$1" --sheet sheet.txt
     mv "home/$1/sheet.txt" "$1.txt"
     chmod a+r "$1.txt"
 }

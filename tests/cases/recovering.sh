@@ -353,7 +353,8 @@ case_backups_by_hand_count_and_what_does_not_come_back_is_named() {
     house cat
     for file in Docs/old Docs/deleted Videos/wedding Archive/tax Photos/cat; do has cat $file "$file"; done
     # She has a key for the night, and her own.
-    at cat potluck join "$(at ann potluck invite cat)" --yes --space 1GB --sheet sheet.txt --folder Docs --folder Photos
+    at cat potluck join "$(at ann potluck invite cat)" --yes --no-lock --space 1GB --sheet sheet.txt \
+        --folder Docs --folder Photos
     at cat potluck backup Archive --time "$(date -d '30 days ago' +%F)"
     at cat potluck backup Videos Docs/deleted
     rm home/cat/Docs/deleted

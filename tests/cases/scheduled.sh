@@ -69,7 +69,8 @@ case_the_night_of_a_member_is_watched() {
     export POTLUCK_SURVEY_INTERVAL=1s
     mkdir f
     echo 1 >f/a
-    potluck found --yes --no-service --no-backup --listen "$loopback:4811" --http off --folder f --sheet sheet.txt
+    potluck found --yes --no-service --no-backup --listen "$loopback:4811" --http off --folder f --sheet sheet.txt \
+        --no-lock
     potluck node join "$(potluck invite)" --data node2 --listen "$loopback:4812" --http off --capacity 2GB
     start 2
     eventually sees 2 2

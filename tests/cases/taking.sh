@@ -5,11 +5,11 @@
 trap 'awk 1 "$here"/*/keys/.node.pid 2>/dev/null | xargs -r kill -9 2>/dev/null || true' EXIT
 
 as() { HOME=$here/$1 POTLUCK_HOME=$here/$1/keys potluck "${@:2}"; }
-# enters NAME PORT SPACE found|join [WORD...]
+# enters NAME PORT SPACE found|join [WORD...]. With $unlocked, all words stay on the computer.
 enters() {
     mkdir -p "$1/f"
     as "$1" "${@:4}" --yes --no-service --listen "$loopback:$2" --http off --space "$3" --name "$1" --sheet "$1.txt" \
-        --no-folders
+        --no-folders ${unlocked:+--no-lock}
 }
 noise() { head -c "$2" /dev/urandom >"$1"; }
 figure() { as "$1" stats --json | grep -oP "\"$2\":\K\d+"; }
@@ -42,6 +42,7 @@ case_who_gives_little_stores_only_what_fits_and_the_others_go_on() {
 }
 
 case_the_founder_grants_more_or_switches_shares_off() {
+    local unlocked=1
     club
     noise hog/f/film 70M
     ends 1 as hog put hog/f/film /
@@ -67,6 +68,7 @@ case_a_first_backup_that_does_not_fit_is_the_last_word_of_join() {
 }
 
 case_a_prune_frees_what_a_failed_upload_has_left() {
+    local unlocked=1
     club
     noise hog/f/film 70M
     ends 1 as hog put hog/f/film /

@@ -17,9 +17,9 @@ enters() {
         --sheet "$1.txt" --folder Photos
 }
 three() {
-    enters ann 4811 found "$@"
-    enters cat 4813 join "$(as ann potluck invite cat)" "$@"
-    enters bob 4812 join "$(as ann potluck invite bob)" "$@"
+    enters ann 4811 found
+    enters cat 4813 join "$(as ann potluck invite cat)"
+    enters bob 4812 join "$(as ann potluck invite bob)"
 }
 locked() {
     vault "$@"
@@ -57,7 +57,7 @@ case_a_locked_machine_needs_the_words_for_all_that_time_cannot_undo() {
 }
 
 case_one_command_after_a_theft() {
-    three --lock
+    three
     [ ! -e bob/keys/default/nightly ]
     as bob potluck put bob/Photos/cat.jpg letter
     as bob forgets_all
@@ -102,7 +102,7 @@ case_ctrl_c_ends_a_question_that_follows_the_first_call() {
 }
 
 case_a_stolen_founder_can_only_invite() {
-    three --lock
+    three
     local vault
     vault=$(as bob potluck vault open --json | grep -oP '"vault":"\K\w+')
     ends 1 as ann potluck node show-key
@@ -245,7 +245,7 @@ case_a_lock_takes_over_the_night_and_uploads_nothing_again() {
 
 case_a_lock_leaves_an_overdue_backup_overdue() {
     needs faketime
-    enters ann 4811 found
+    enters ann 4811 found --no-lock
     as ann potluck agent stop
     as ann faketime --exclude-monotonic -f +9d potluck vault lock --words ann.txt
     ends 8 as ann faketime --exclude-monotonic -f +9d potluck status --json
@@ -257,7 +257,7 @@ case_a_lock_can_be_killed_at_any_write() {
     local step=0 code=137 who
     while [ $code = 137 ]; do
         code=0 step=$((step + 1)) who=ann$step
-        enters "$who" $((4810 + step)) found
+        enters "$who" $((4810 + step)) found --no-lock
         as "$who" strace -fo /dev/null -e trace=/rename -e "inject=/rename:signal=KILL:when=$step" \
             potluck vault lock --words "$who.txt" || code=$?
         as "$who" potluck run "$who/keys/default/nightly.toml"
@@ -274,7 +274,7 @@ case_a_lock_can_be_killed_at_any_write() {
 
 case_words_that_are_not_written_down_stay_on_the_machine() {
     needs python3
-    enters ann 4811 found
+    enters ann 4811 found --no-lock
     ends 0 as bob terminal 'type word' '' -- potluck join "$(as ann potluck invite bob)" --no-service --no-folders \
         --space 1GB --listen "$loopback:4812" --http off
     says 'not locked'
@@ -430,7 +430,7 @@ case_nights_from_before_a_theft_stay_the_latest_and_a_second_run_agrees() {
 
 case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
     needs python3
-    three --lock
+    three
     local data=$here/bob/keys/.node
     # Each machine takes 49 bytes in that file. Those that Bob finds at his first look get no date.
     has_noted() { [ "$(stat -c %s "$data/arrivals")" -ge $((2 + $1 * 49)) ]; }
@@ -458,7 +458,7 @@ case_members_hear_of_a_new_machine_and_an_eviction_names_its_guests() {
 
 case_the_agent_asks_for_the_paper_after_a_year() {
     needs faketime
-    enters ann 4811 found --lock
+    enters ann 4811 found
     as ann potluck agent stop
     asks() {
         for day in "$@"; do as ann faketime --exclude-monotonic -f "+${day}d" potluck agent look; done
@@ -472,13 +472,13 @@ case_the_agent_asks_for_the_paper_after_a_year() {
 }
 
 case_a_locked_founder_gets_a_yes_once_its_first_backup_is_spread() {
-    three --lock
+    three
     as ann potluck run ann/keys/default/nightly.toml
     eventually as bob potluck status
 }
 
 case_after_a_move_nothing_goes_into_the_old_vault() {
-    enters ann 4811 found
+    enters ann 4811 found --no-lock
     as ann potluck vault create "$(as ann potluck node invite --vault)" --name new --no-passphrase --sheet new.txt
     as ann potluck vault move --to new --yes
     as ann potluck agent work

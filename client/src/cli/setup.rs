@@ -83,8 +83,8 @@ pub(super) struct Setup {
     /// Do not protect the vault's key on this machine with a passphrase
     #[arg(long, conflicts_with_all = ["passphrase_file", "passphrase_command"])]
     no_passphrase: bool,
-    /// Leave the words on paper alone, so that a thief can be locked out. Default for a new vault, unless --yes is
-    /// given. A founder's --sheet FILE gets the cluster's key beside it, in FILE.cluster
+    /// Leave the words on paper alone, so that a thief can be locked out. Default for a new vault. With this or
+    /// --yes, a founder's --sheet FILE gets the cluster's key beside it, in FILE.cluster
     #[arg(long)]
     lock: bool,
     /// Keep the words on this machine
@@ -176,7 +176,8 @@ pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result
 async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<ExitCode> {
     needs_terminal(args.yes)?;
     let (words, sheet) = (context.options.words.as_deref(), args.sheet.as_deref());
-    let guide = Terminal { context, yes: args.yes, words, sheet, locks: args.lock, no_passphrase: args.no_passphrase };
+    let writes_key = args.lock || (args.yes && !args.no_lock);
+    let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
     let arrived = Box::pin(ways::set_up(host(context), &guide, way, &args.wishes(&context.options))).await?;
     if let Some(file) = sheet.filter(|file| !file.exists()) {
         context.screen.note(format!(

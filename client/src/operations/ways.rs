@@ -423,7 +423,7 @@ fn locking<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes, join: &Join<'_>) -> 
     }
     Ok(match wishes.lock {
         Some(true) => Locking::Yes,
-        None if asker.asks && !join.has_older_vault() && join.hands_over()? => Locking::IfNew,
+        None if shows_words && !join.has_older_vault() => Locking::IfNew,
         _ => Locking::No,
     })
 }

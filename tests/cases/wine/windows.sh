@@ -46,7 +46,7 @@ case_join_installs_a_service_an_agent_and_a_page_and_leave_removes_them() {
     says 'service is not installed.*netsh'
     rm c/netsh.{fails,log}
     there sc delete potluck-node
-    win join "$token" --yes --sheet sheet.txt | cat
+    win join "$token" --yes --no-lock --sheet sheet.txt | cat
     win join --yes --space 3GB --no-backup
     same "$(grep '|add|' c/netsh.log)" \
         "$(printf 'advfirewall|firewall|add|rule|name=potluck-node|dir=in|action=allow|protocol=%s|program=%s\n' \

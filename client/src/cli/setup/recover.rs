@@ -138,7 +138,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     };
     let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
     let wishes = Wishes { asks: !args.yes, no_service: args.no_service, secrets, loss, ..Wishes::default() };
-    let guide = Terminal { context, yes: args.yes, words, sheet: None, locks: false, no_passphrase: false };
+    let guide = Terminal { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
     let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await;
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
         Copies::forget(&vault, copy.path())?;

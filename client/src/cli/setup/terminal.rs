@@ -38,7 +38,8 @@ pub(super) struct Terminal<'a> {
     /// The file with the words of a vault that exists, and the one for a new vault's sheet.
     pub(super) words: Option<&'a Path>,
     pub(super) sheet: Option<&'a Path>,
-    pub(super) locks: bool,
+    /// A founder gets the cluster's key in a file beside the sheet.
+    pub(super) writes_key: bool,
     pub(super) no_passphrase: bool,
 }
 
@@ -195,9 +196,12 @@ impl Terminal<'_> {
         Ok(())
     }
 
-    /// Where `--lock` writes the cluster's key.
+    /// Where the cluster's key is written, unless it is shown or stays on this machine.
     fn key_file(&self) -> Option<PathBuf> {
-        let mut name = self.sheet.filter(|_| self.locks)?.as_os_str().to_owned();
+        if !self.writes_key {
+            return None;
+        }
+        let mut name = self.sheet?.as_os_str().to_owned();
         name.push(".cluster");
         Some(name.into())
     }
