@@ -42,7 +42,15 @@ case_the_only_open_machine_moves_and_is_found_by_nodes_devices_and_the_words() {
     same "$(at laptop potluck dump latest "$here/home/bob/Docs/letter")" 'Dear all, again'
 
     words bob >words.txt
-    at new potluck recover --yes --sheet "$here/words.txt"
+    # Neither --yes nor Enter is a consent to the search.
+    on dht3 nft "add table ip asked; add chain ip asked input { type filter hook input priority 0; }
+        add rule ip asked input ip saddr $(outside new) counter"
+    ends 2 at new potluck recover --yes --sheet "$here/words.txt"
+    says 'add --dht'
+    ends 130 typing new 'Search there' '' 'An address' '' 'Search there' $'\003' -- \
+        potluck recover --sheet "$here/words.txt"
+    on dht3 nft list table ip asked | grep 'packets 0 '
+    at new potluck recover --yes --dht --sheet "$here/words.txt"
     same "$(<home/new/Docs/letter)" 'Dear all, again'
 
     on dht3 nft list table ip seen | grep 'packets 0 '

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use clap::Args;
 use potluck_engine::agent::Settings;
 use potluck_engine::nightly::waits_for_first_friend;
+use potluck_node::config::Switch;
 use potluck_node::control::{About, Setting};
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
@@ -155,6 +156,11 @@ fn space(text: &str) -> Result<ByteSize, String> {
     }
 }
 
+/// Reads `on` or `off`, as the node's settings do.
+fn switch(text: &str) -> Result<bool, String> {
+    text.parse::<Switch>().map(|switch| switch == Switch::On).map_err(|why| why.to_string())
+}
+
 fn needs_terminal(yes: bool) -> Result<(), Usage> {
     let why = "there is no terminal for the questions: add --yes and --sheet FILE. Nothing was changed";
     if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
@@ -261,6 +267,7 @@ impl Setup {
             data: self.data.clone(),
             no_service: self.no_service,
             lock: (self.lock || self.no_lock).then_some(self.lock),
+            searches_dht: dht.as_deref().and_then(|typed| switch(typed).ok()),
             has_words: options.words.is_some(),
             writes_sheet: self.sheet.is_some(),
             loss: Default::default(),

@@ -85,6 +85,8 @@ pub(crate) struct Wishes {
     pub(crate) data: Option<PathBuf>,
     pub(crate) no_service: bool,
     pub(crate) lock: Option<bool>,
+    /// Whether a search for the cluster may contact the public DHT. Default: only if the user agrees when asked.
+    pub(crate) searches_dht: Option<bool>,
     /// The guide has the words without asking, and has a place for those of a new vault.
     pub(crate) has_words: bool,
     pub(crate) writes_sheet: bool,

@@ -12,7 +12,7 @@ use potluck_engine::recovery::{Plan, Recovery};
 use potluck_proto::text::same_name;
 
 use super::terminal::Terminal;
-use super::{arrive, needs_terminal};
+use super::{arrive, needs_terminal, switch};
 use crate::cli::context::Context;
 use crate::cli::context::from::Folders;
 use crate::cli::failure::{NotCertain, Usage};
@@ -46,6 +46,10 @@ pub(crate) struct Recover {
     /// The present address or name of any member, if the sheet's do not answer
     #[arg(long, value_name = "ADDRESS")]
     at: Option<NodeAddress>,
+    /// Search BitTorrent's public DHT if no address answers: on or off. Default: you are asked; off with --yes
+    #[arg(long, value_name = "SWITCH", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
+    #[arg(value_parser = switch)]
+    dht: Option<bool>,
     /// The lost computer, if several have backups. With 'none', no files come back
     #[arg(long, value_name = "NAME")]
     computer: Option<String>,
@@ -137,7 +141,14 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         still_works: args.replace,
     };
     let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
-    let wishes = Wishes { asks: !args.yes, no_service: args.no_service, secrets, loss, ..Wishes::default() };
+    let wishes = Wishes {
+        asks: !args.yes,
+        no_service: args.no_service,
+        searches_dht: args.dht,
+        secrets,
+        loss,
+        ..Wishes::default()
+    };
     let guide = Terminal { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
     let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await;
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {

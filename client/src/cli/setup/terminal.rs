@@ -227,6 +227,7 @@ impl Guide for Terminal<'_> {
                 answer.address = line("Another address, or Enter to try again", "")?
             }
             Question::Address => answer.address = line("An address from your sheet (what stands behind the @)", "")?,
+            Question::SearchDht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nSearch there?"), false)?,
             Question::Computer { computers, asks_which, asks_theft, replaces } => {
                 computer(&mut answer, computers, (asks_which, asks_theft), replaces)?;
             }

@@ -50,6 +50,8 @@ pub(crate) enum Question<'a> {
     Words { needs_address: bool },
     /// A member's `address`.
     Address,
+    /// Whether the public DHT may be searched for the cluster: `yes`.
+    SearchDht { terms: &'a str },
     /// The number of the lost `computer`, if any, whether it was stolen (`yes`), and since when as `text`. If this one
     /// `replaces` it, it is not lost.
     Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool, replaces: bool },

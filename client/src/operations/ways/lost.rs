@@ -43,7 +43,13 @@ pub(super) struct Found {
 /// Makes this computer one more of a member's.
 pub(super) async fn add<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Found, G::Error> {
     let loss = Loss { computer: Some("none".into()), ..Loss::default() };
-    recover(host, asker, &Wishes { loss, lock: wishes.lock, ..Wishes::default() }, None).await
+    recover(
+        host,
+        asker,
+        &Wishes { loss, lock: wishes.lock, searches_dht: wishes.searches_dht, ..Wishes::default() },
+        None,
+    )
+    .await
 }
 
 /// Makes this computer the successor of one that still works.
@@ -53,7 +59,13 @@ pub(super) async fn replace<G: Guide>(
     wishes: &Wishes,
 ) -> Result<Found, G::Error> {
     let loss = Loss { still_works: true, ..wishes.loss.clone() };
-    recover(host, asker, &Wishes { loss, lock: wishes.lock, ..Wishes::default() }, None).await
+    recover(
+        host,
+        asker,
+        &Wishes { loss, lock: wishes.lock, searches_dht: wishes.searches_dht, ..Wishes::default() },
+        None,
+    )
+    .await
 }
 
 /// Gives this computer a key of its own. It revokes nothing, as a twin goes on with the former keys.
@@ -92,7 +104,7 @@ pub(super) async fn recover<G: Guide>(
     wishes: &Wishes,
     address: Option<NodeAddress>,
 ) -> Result<Found, G::Error> {
-    let (session, state, passphrase) = words::open(host, asker, address).await?;
+    let (session, state, passphrase) = words::open(host, asker, wishes, address).await?;
     let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
     let (mark, done) =
         (begun(session.folder()), Box::pin(take_over(host, asker, wishes, (&session, state), &mut found)).await);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use potluck_engine::message::Message;
 use tokio::time::Instant;
 
-use super::Code;
 use super::guide::{Answer, Asker, Guide, Question, refuse};
+use super::{Code, Wishes};
 use crate::cluster::address::NodeAddress;
 use crate::cluster::join::JoinError;
 use crate::machine::error::MachineError;
-use crate::machine::host::{Host, Passphrase, refuse_sudo};
+use crate::machine::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::machine::join::{PassphraseUse, protection};
 use crate::session::{Environment, Session, SessionError, State, VaultFolder};
 use crate::tasks::waiting;
@@ -20,6 +20,12 @@ use crate::vault::sheet::{RecoverySheet, SheetError};
 
 const WHERE_ELSE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
 the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";
+
+const SEARCH_TERMS: &str = "No known address leads to your club. If the club publishes its address in BitTorrent's \
+    public directory, the DHT, Potluck can look it up there. Strangers then see this computer's address and an \
+    identifier of your backups, but neither your words nor your files.";
+
+const DHT_HINT: &str = "BitTorrent's public DHT was not searched: if your club publishes its address there, add --dht";
 
 /// After this time, no further address from the DHT is dialled.
 const SEARCHING: Duration = Duration::from_secs(120);
@@ -64,6 +70,7 @@ fn printed_addresses(text: &str) -> Option<NodeAddress> {
 pub(super) async fn open<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
+    wishes: &Wishes,
     known: Option<NodeAddress>,
 ) -> Result<(Session, State, Passphrase), G::Error> {
     refuse_sudo()?;
@@ -75,17 +82,20 @@ pub(super) async fn open<G: Guide>(
     let passphrase = need.map(|need| asker.guide.passphrase(need, &vault, false)).transpose()?.flatten();
     let words = || Question::Words { needs_address: known.is_none() && !vault.is_set_up() };
     let mut paper = asker.until(words(), paper)?;
+    let mut searches_dht = if host.environment.has_dht() { wishes.searches_dht } else { Some(false) };
+    let may_ask_for_dht = searches_dht.is_none();
     let (session, state) = loop {
         let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
         let environment = Environment { node, ..host.environment.clone() };
-        let trouble = match Box::pin(find_anywhere(
-            Host { environment: &environment, ..host },
-            &vault,
-            &paper,
-            &passphrase,
-        ))
-        .await
+        let at_address = Host { environment: &environment, ..host };
+        let mut found = Box::pin(find(at_address, &vault, &paper, &passphrase)).await;
+        if leads_nowhere(&found)
+            && agrees_to_search(host, asker, &mut searches_dht)?
+            && let Some(by_dht) = Box::pin(find_by_dht(host, &vault, &paper, &passphrase)).await.transpose()
         {
+            found = by_dht.map(Some);
+        }
+        let trouble = match found {
             Ok(Some(found)) => break found,
             Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
             Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
@@ -104,32 +114,55 @@ pub(super) async fn open<G: Guide>(
             Err(why @ SessionError::Join(JoinError::Unconfirmed | JoinError::ForeignCluster)) => Some(why.into()),
             Err(why) => return Err(MachineError::from(why).into()),
         };
-        let may_repeat = environment.node.is_some() || paper.sheet.is_some() || environment.has_dht();
+        let may_repeat =
+            environment.node.is_some() || paper.sheet.is_some() || may_ask_for_dht || searches_dht == Some(true);
         let read = |answer: &Answer| match address(answer)? {
             None if !may_repeat => refuse("without an address, the club cannot be found"),
             address => Ok(address),
         };
-        paper.address = asker.after(trouble, Question::Address, read)?.or(paper.address);
+        match asker.after(trouble, Question::Address, read)? {
+            Some(address) => paper.address = Some(address),
+            // A person who has no other address may want the search after all.
+            None if may_ask_for_dht && searches_dht == Some(false) => searches_dht = None,
+            None => {}
+        }
     };
     host.words.get_or_init(|| paper.secret.clone());
     vault.check_words(&paper.secret, session.now_ms()).map_err(MachineError::from)?;
     Ok((session, state, passphrase))
 }
 
-/// Like [`find`], but looks on the DHT if the known addresses lead nowhere. The words cannot tell whether their club
-/// uses it.
-async fn find_anywhere(
+/// Whether no address has led to the vault's cluster.
+fn leads_nowhere(found: &Result<Option<(Session, State)>, SessionError>) -> bool {
+    matches!(found, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)))
+}
+
+/// Asks for the `consent` to contact the DHT, unless it is settled. The words cannot tell whether their cluster uses
+/// the DHT, so with nobody to ask the answer is no.
+fn agrees_to_search<G: Guide>(
+    host: Host<'_>,
+    asker: &Asker<'_, G>,
+    consent: &mut Option<bool>,
+) -> Result<bool, G::Error> {
+    let agrees = match *consent {
+        Some(agrees) => agrees,
+        None if asker.asks => asker.until(Question::SearchDht { terms: SEARCH_TERMS }, |answer| Ok(answer.yes))?,
+        None => {
+            host.listener.tell(Notice::Doubt(Message::folded(DHT_HINT)));
+            false
+        }
+    };
+    *consent = Some(agrees);
+    Ok(agrees)
+}
+
+/// Like [`find`], at the addresses that the DHT names. `None` if none of them leads to the vault.
+async fn find_by_dht(
     host: Host<'_>,
     vault: &VaultFolder,
     paper: &Paper,
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
-    let first = Box::pin(find(host, vault, paper, passphrase)).await;
-    let is_lost =
-        matches!(first, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)));
-    if !is_lost || !host.environment.has_dht() {
-        return first;
-    }
     let (over, mut tried) = (Instant::now() + SEARCHING, Vec::new());
     while Instant::now() < over {
         let hints = host.environment.hints(paper.secret.keys().vault().0);
@@ -148,7 +181,7 @@ async fn find_anywhere(
             }
         }
     }
-    first
+    Ok(None)
 }
 
 /// `None` if there is no address to try.

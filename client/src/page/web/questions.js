@@ -265,6 +265,7 @@ export function screenOf(question, send) {
     case "harm": return yesOrNo("This takes room that a member uses", question.consequences, ["Go on", "Give as much as before"]);
     case "sheet": case "key": return paper(question);
     case "address": return { title: "Where is your club?", parts: [text("Type an address from your sheet, or one that a member has told you."), label], read };
+    case "search-dht": return yesOrNo("Search the internet for your club?", question.terms, ["Search the public directory", "No, I will type an address"], false);
     case "earlier": return yesOrNo(`${question.name} has backups already`, "Are they yours?", ["Yes, and I have their 24 words", "No: start new backups"]);
     case "link": return yesOrNo("A link leads elsewhere", `${question.link} is a link to ${question.target}.`, ["Keep that too", "Leave it out"]);
     case "disk": return yesOrNo("Has this disk survived?", `${question.folder} (${size(question.bytes)}) lay on a disk of its own.`,

@@ -53,7 +53,7 @@ function isRepeatable({ question, answer }) {
     // A code works only once.
     case "way": return answer.way !== "another" || !answer.text?.trim();
     case "computer": case "recovery": return !answer.yes;
-    case "earlier": case "words": case "address": case "disk": case "link": case "folders": case "alone": return true;
+    case "earlier": case "words": case "address": case "search-dht": case "disk": case "link": case "folders": case "alone": return true;
     default: return false;
   }
 }

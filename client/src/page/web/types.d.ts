@@ -84,7 +84,7 @@ export interface Form {
 export type Question =
   | ({ ask: "form" } & Form)
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
-  | { ask: "alone" } | { ask: "harm"; consequences: string } | { ask: "dht"; terms: string }
+  | { ask: "alone" } | { ask: "harm"; consequences: string } | { ask: "dht" | "search-dht"; terms: string }
   | { ask: "earlier"; name: string }
   | { ask: "words"; needs_address: boolean }
   | { ask: "computer"; computers: Listed[]; asks_which: boolean; replaces: boolean }
