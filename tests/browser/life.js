@@ -68,9 +68,13 @@ const tasks = {
     await press(button("Cancel"));
     await setAddress(place);
   },
-  async invite([name]) {
+  async invite([name, isMember]) {
     await begin("Invite a friend");
     await form("Invite a friend", { typed: name });
+    if (isMember) {
+      await form(`${name} is a member already`, { chosen: "The same person" });
+      screens -= 1;
+    }
     await form(`If ${name} gives`, { said: "will have room" });
     console.log(await page.inputValue("#invitation"));
     await ends(`Send this text to ${name}`);

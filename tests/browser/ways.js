@@ -251,6 +251,25 @@ const stories = {
     await go();
     await says(page, "setup-title", "Your backups have new words");
   },
+  // The friend has the name of a member.
+  async invitesNamesake([taken, free]) {
+    await page.getByRole("link", { name: "Club" }).click();
+    await button("Invite a friend").click();
+    await page.getByLabel("Your friend’s name").fill(taken.toUpperCase());
+    await go();
+    await screen(`${taken} is a member already`, "namesake");
+    assert.equal(await page.locator("#setup-body :checked").count(), 0);
+    await page.getByLabel("Another person").check();
+    await go();
+    await says(page, "setup-title", "Choose another name");
+    await page.getByLabel("Your friend’s name").fill(free);
+    await go();
+    await says(page, "setup-title", `If ${free} gives`);
+    await go();
+    await says(page, "setup-title", `Send this text to ${free}`);
+    console.log(await page.inputValue("#invitation"));
+    await go();
+  },
   async reach([expected]) {
     await page.getByRole("link", { name: "Club" }).click();
     await button("Test this machine").click();

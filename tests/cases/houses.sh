@@ -164,7 +164,9 @@ case_an_invite_offers_to_replace_an_absent_machine() {
     rm bob.txt
     ends 5 at ann potluck put ann/Photos/cat.jpg /
     says 'Absent: "bob".*node lost'
-    ends 0 typing ann 'replace it' y -- potluck invite bob
+    ends 2 typing ann 'same person' '' -- potluck invite BOB
+    silent at ann potluck invite --list --json
+    ends 0 typing ann 'same person' y 'replace it' y -- potluck invite bob
     says 'has the vault.*potluck recover'
     enters bob join "$(sed -n 's/^potluck join //p' "$here.said")"
     at ann potluck node status | grep '2 up of 2'
@@ -188,7 +190,8 @@ case_a_recovered_vault_replaces_its_machine_by_itself() {
 
 case_a_node_that_has_only_just_died_is_replaced_beside_its_surviving_vault() {
     pair
-    token=$(at ann potluck invite bob)
+    token=$(at ann potluck invite bob 2>warning)
+    grep 'bob is a member already' warning
     crashes bob
     rm -r bob/keys/.node
     ends 0 enters bob join "$token" --words bob.txt

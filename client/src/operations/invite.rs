@@ -2,7 +2,7 @@
 
 use potluck_node::control::{self, About, InviteTerms, Invited, JoinForecast, OpenInvite, Reply, Request};
 use potluck_proto::id::NodeId;
-use potluck_proto::text::same_name;
+use potluck_proto::text::{bare, same_name};
 
 use crate::machine::MachineError;
 use crate::machine::node::{OwnNode, unexpected};
@@ -22,6 +22,20 @@ pub(crate) struct AbsentMachine {
 impl<'a> Inviter<'a> {
     pub(crate) fn of(node: &'a OwnNode<'a>) -> Result<Self, MachineError> {
         Ok(Self { node, about: node.running()? })
+    }
+
+    /// The member who has this name already. An invite under it adds to that member's machines, and to that share.
+    pub(crate) fn member_named(&self, name: &str) -> Option<String> {
+        let table = self.about.known_members()?;
+        let zone = table.zone_of(bare(name));
+        let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.ends(vault));
+        let mut own_vaults =
+            vaults.filter(|vault| table.owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));
+        let has_node = || table.members().any(|record| record.cert.zone() == zone);
+        match own_vaults.next() {
+            Some(vault) => table.owner_name(&vault).map(String::from),
+            None => has_node().then(|| zone.into()),
+        }
     }
 
     /// The absent machines that have this name, or whose owner has. The new one may be meant to replace one of them.

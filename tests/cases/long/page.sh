@@ -46,7 +46,7 @@ changing_computers() {
     house kate
     LOOKS_ARE_KNOWN=1 browses kate succeeds "$(<cat.words)" "$(outside ann)"
     same "$(<home/kate/Documents/letter)" 'From cat'
-    does kate giveAgain "$(LOOKS_ARE_KNOWN=1 does ann invite cat)" "$(<cat.words)"
+    does kate giveAgain "$(LOOKS_ARE_KNOWN=1 does ann invite cat member)" "$(<cat.words)"
     counts ann 6
     does cat retire
     counts ann 5

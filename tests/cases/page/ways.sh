@@ -10,7 +10,7 @@ case_from_an_invitation_to_the_first_backup() {
     house dan
     has dan Photos/cat.jpg cat
     browses dan refused "$(<letter)" 'invite was cancelled'
-    does ann invite dan >letter
+    browses ann invitesNamesake bob dan >letter
     has dan Downloads/film film
     browses dan invited "$(<letter)"
     # The tab was closed at the sheet.

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::ExitCode;
 use crate::cli::context::Context;
+use crate::cli::failure::Usage;
 use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
@@ -21,7 +22,7 @@ use crate::operations::invite::{AbsentMachine, Inviter};
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {
-    /// Whom you invite. Machines under one name are taken to fail together, so data is not left to them alone
+    /// Whom you invite. Machines under one name count as one member, and are taken to fail together
     #[arg(value_name = "NAME")]
     name: Option<String>,
     /// How much the friend may store, parity included. Default: a share that follows what the friend gives
@@ -56,7 +57,10 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
     }
     let replaces = match (&args.replace, &args.name) {
         (Some(typed), _) => Some(inviter.find(typed)?),
-        (None, Some(name)) => offer_replacement(screen, &inviter, name)?,
+        (None, Some(name)) => {
+            confirm_same_member(screen, &inviter, name)?;
+            offer_replacement(screen, &inviter, name)?
+        }
         (None, None) => None,
     };
     let mut terms = InviteTerms {
@@ -90,11 +94,30 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
     Ok(ExitCode::Success)
 }
 
+/// Whether a person reads the output and can answer. A script that captures the token is asked nothing.
+fn can_ask(screen: &Screen) -> bool {
+    screen.is_watched() && std::io::stdin().is_terminal()
+}
+
+/// Fails if a member has this name, and the user means another person. A script gets a warning and its token.
+fn confirm_same_member(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<()> {
+    let Some(member) = inviter.member_named(name) else { return Ok(()) };
+    let member = human::name(member.as_bytes());
+    let fact = format!("{member} is a member already, and whoever uses this invite counts as {member}, with one share");
+    if !can_ask(screen) {
+        let word = human::shell_word(name);
+        screen.warn(format!("{fact}. For another person, run 'potluck invite --cancel {word}', and use another name"));
+    } else if !prompt::yes(&format!("{fact}.\nIs it for the same person?"), false)? {
+        return Err(Usage("no invite was made: choose a name that no member has".into()).into());
+    }
+    Ok(())
+}
+
 /// The absent machine of that name which the new one replaces, if the user says that there is one.
 fn offer_replacement(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<Option<NodeId>> {
     for AbsentMachine { node, label } in inviter.absent_namesakes(name) {
         let id = node.short();
-        if !screen.is_watched() || !std::io::stdin().is_terminal() {
+        if !can_ask(screen) {
             screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));
         } else if prompt::yes(
             &format!("{label} is absent. Is it gone for good, and does the new machine replace it?"),

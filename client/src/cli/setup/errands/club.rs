@@ -27,9 +27,8 @@ pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
         let form = Form::new("No friend can reach this machine yet", "Continue");
         is_reachable = ask_address(page, &join, form.say("Leave the address empty if your friend is in this house."))?;
     }
-    let form = Form::question("Invite a friend").field("Your friend’s name", "");
-    let name = page.until(form, |answer| Ok(ways::name(&answer.text)?))?;
     let inviter = Inviter::of(&join.node)?;
+    let name = ask_for_name(page, &inviter)?;
     let mut terms = InviteTerms { name: name.clone(), ..InviteTerms::usual(Admits::Both) };
     if let Some(absent) = inviter.absent_namesakes(&name).pop() {
         let form = Form::question(format!("{name} has a machine that is off"))
@@ -54,6 +53,26 @@ pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     );
     form.details = invited.remarks.join("\n");
     page.show(form)
+}
+
+/// Asks until the name is new, or is meant for the member who has it.
+fn ask_for_name(page: &Dialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<String> {
+    let mut form = Form::question("Invite a friend");
+    loop {
+        let name = page.until(form.field("Your friend’s name", ""), |answer| Ok(ways::name(&answer.text)?))?;
+        let Some(member) = inviter.member_named(&name) else { return Ok(name) };
+        let member = human::name(member.as_bytes());
+        let mut choice = Form::question(format!("{member} is a member already"))
+            .say("Everybody under one name counts as one member, with one share of the space. Whom do you invite?")
+            .option("The same person", "For another computer, or to give space again.")
+            .option("Another person", "You choose another name next.");
+        choice.is_open_choice = true;
+        if page.until(choice, |answer| Ok(answer.option == 0))? {
+            return Ok(name);
+        }
+        form = Form::question("Choose another name")
+            .say(format!("Add a surname, for example, to tell your friend from {member}."));
+    }
 }
 
 pub(super) fn cancel_invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
