@@ -1,5 +1,7 @@
 // One visit to a page that a case in tests/cases/page has opened: node ways.js STORY ADDRESS [WORD...]
 import assert from "node:assert/strict";
+import { readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import { browser, inspect, isPlain, open, says } from "./browser.js";
 
 const [story, address, ...words] = process.argv.slice(2);
@@ -108,9 +110,15 @@ const stories = {
     await says(page, "setup-title", "Print this sheet");
     assert.equal(screens, 3);
   },
-  async sheet() {
+  async sheet([folder]) {
     screens = 3;
     await says(page, "sheet", /203\.0\.113\.\d+:4701.*If you inherit this/s);
+    const [download] = await Promise.all([page.waitForEvent("download"), button("Save as PDF").click()]);
+    assert.match(download.suggestedFilename(), /^Potluck recovery sheet \w+\.pdf$/);
+    const saved = await readFile(await download.path());
+    for (const [index, word] of (await page.locator("#sheet ol li").allInnerTexts()).entries()) assert(saved.includes(`${index + 1}. ${word})`));
+    await writeFile(join(folder, "saved.pdf"), saved);
+    await writeFile(join(folder, "printed.pdf"), await page.pdf());
     const all = await copiesPaper("Print this sheet", "sheet");
     await arrives(5);
     await forgets(all);

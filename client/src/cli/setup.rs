@@ -3,6 +3,7 @@
 mod errands;
 mod invite;
 mod leave;
+mod pdf;
 mod recover;
 mod relay;
 mod service;

@@ -8,6 +8,7 @@ mod folders;
 mod guide;
 mod inherit;
 mod lost;
+mod paper;
 mod planning;
 mod shut_out;
 mod space;
@@ -32,6 +33,7 @@ pub(crate) use self::guide::{Answer, Choice, Guide, Listed, ListedBackup, Outloo
 use self::guide::{Asker, refuse};
 use self::lost::Found;
 pub(crate) use self::lost::{named_computer, which_computer};
+pub(crate) use self::paper::{PaperBlock, PrintedPaper};
 pub(crate) use self::planning::as_of;
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent_folder::AgentFolder;

@@ -14,8 +14,12 @@ case_from_an_invitation_to_the_first_backup() {
     has dan Downloads/film film
     browses dan invited "$(<letter)"
     # The tab was closed at the sheet.
-    browses dan sheet
+    browses dan sheet "$here/home/dan/Photos"
     has_backup dan
+    ends 3 at dan potluck dump latest "$here/home/dan/Photos/saved.pdf"
+    ends 3 at dan potluck dump latest "$here/home/dan/Photos/printed.pdf"
+    ends 0 at dan potluck backup --dry-run Photos
+    says 'saved.pdf.*24 words'
     same "$(at dan potluck dump latest "$here/home/dan/Photos/cat.jpg")" cat
     ends 3 at dan potluck dump latest "$here/home/dan/Downloads/film"
     ends 4 at dan potluck vault sheet

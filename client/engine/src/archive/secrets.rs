@@ -32,6 +32,8 @@ const COLUMNS: [usize; 7] = [1, 2, 3, 4, 6, 8, 12];
 /// How a long device token begins.
 const TOKEN_START: &str = "potdevice1";
 
+const PDF_MAGIC: &[u8] = b"%PDF-";
+
 /// What a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Secret {
@@ -73,6 +75,18 @@ impl Secrets {
         Self { vault: session.vault_id(), cluster: session.cluster_id() }
     }
 
+    /// The title of a PDF with this vault's words. It marks the file, whose text may be compressed or drawn.
+    #[must_use]
+    pub fn sheet_title(vault: VaultId) -> String {
+        format!("Potluck recovery sheet {}", vault.short())
+    }
+
+    /// The same for a PDF with the words of this cluster's key.
+    #[must_use]
+    pub fn cluster_key_title(cluster: ClusterId) -> String {
+        format!("Potluck cluster key {}", cluster.short())
+    }
+
     /// The first secret in a file's bytes. Words count if only numbers and punctuation stand between them.
     #[must_use]
     pub fn find(&self, bytes: &[u8]) -> Option<Secret> {
@@ -85,7 +99,20 @@ impl Secrets {
         if self.is_key_file(bytes) {
             return Some(Secret::DeviceKey);
         }
-        self.in_text(Decoded::new(bytes).as_str())
+        let decoded = Decoded::new(bytes);
+        if bytes.starts_with(PDF_MAGIC)
+            && let Some(secret) = self.by_title(decoded.as_str())
+        {
+            return Some(secret);
+        }
+        self.in_text(decoded.as_str())
+    }
+
+    fn by_title(&self, pdf: &str) -> Option<Secret> {
+        if pdf.contains(&Self::sheet_title(self.vault)) {
+            return Some(Secret::Words);
+        }
+        pdf.contains(&Self::cluster_key_title(self.cluster)).then_some(Secret::ClusterKey)
     }
 
     fn in_text(&self, text: &str) -> Option<Secret> {
@@ -148,11 +175,13 @@ impl Secrets {
     }
 }
 
-/// Whether a file that begins so is text or a key file. This spares the search of photos and other binary data.
+/// Whether a file that begins so is text, a PDF or a key file. This spares the search of photos and other binary data.
 pub(super) fn may_hold_one(head: &[u8]) -> bool {
     // A terminal's log has bells, backspaces and escapes.
     let is_binary = |byte: u8| matches!(byte, 0..=6 | 14..=26);
-    head.starts_with(&keyfile::MAGIC) || !Decoded::new(head).as_str().bytes().any(is_binary)
+    head.starts_with(&keyfile::MAGIC)
+        || head.starts_with(PDF_MAGIC)
+        || !Decoded::new(head).as_str().bytes().any(is_binary)
 }
 
 /// The word of the list, whatever the case of its letters.

@@ -5,9 +5,12 @@ use std::path::Path;
 
 use potluck_engine::message::Message;
 use potluck_node::control::Decision;
+use potluck_proto::text::phrase;
+use serde::Serialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use super::pdf;
 use crate::archive::paths::as_stored;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Usage};
@@ -22,7 +25,7 @@ use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
 use crate::operations::govern::Governor;
 use crate::operations::selection::on_disk;
-use crate::operations::ways::{self, Answer, Guide, Question, Way, Wishes};
+use crate::operations::ways::{self, Answer, Guide, PrintedPaper, Question, Way, Wishes};
 use crate::session::VaultFolder;
 use crate::vault::keys::{VaultSecret, WORD_COUNT};
 use crate::vault::sheet::RecoverySheet;
@@ -32,6 +35,17 @@ use crate::{child, explain};
 const ANSWER_LIMIT: u64 = 1 << 20;
 
 pub(super) struct Relay<'a>(pub(super) &'a Screen);
+
+/// Shows a paper, and asks for the word with this `number` as `text`.
+#[derive(Serialize)]
+struct PaperQuestion<'a> {
+    ask: &'static str,
+    #[serde(flatten)]
+    paper: &'a PrintedPaper,
+    number: usize,
+    /// The paper as a PDF, in Base64. It is made here, so that the agent only relays it.
+    pdf: &'a str,
+}
 
 /// `potluck agent guide`: sets this computer up, and leaves the first backup to the agent.
 pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
@@ -77,10 +91,12 @@ impl Relay<'_> {
     }
 
     /// Shows a paper until the user has typed one of its words.
-    fn show(&self, mut paper: Value, secret: &VaultSecret) -> anyhow::Result<()> {
-        let (index, mut trouble) = (rand::random_range(0..WORD_COUNT), None);
-        (paper["words"], paper["number"]) = (secret.words().into(), (index + 1).into());
-        while !self.exchange(paper.clone(), trouble)?.text.trim().eq_ignore_ascii_case(secret.words()[index]) {
+    fn show(&self, ask: &'static str, paper: &PrintedPaper) -> anyhow::Result<()> {
+        let index = rand::random_range(0..WORD_COUNT);
+        let pdf = Zeroizing::new(base64_simd::STANDARD.encode_to_string(&*pdf::render(paper)));
+        let question = serde_json::to_value(PaperQuestion { ask, paper, number: index + 1, pdf: &pdf })?;
+        let mut trouble = None;
+        while !self.exchange(question.clone(), trouble)?.text.trim().eq_ignore_ascii_case(paper.words[index]) {
             trouble = Some(Message::plain("that is not the right word"));
         }
         Ok(())
@@ -133,11 +149,11 @@ impl Guide for Relay<'_> {
     }
 
     fn hand_over(&self, sheet: &RecoverySheet, _: bool) -> anyhow::Result<bool> {
-        self.show(json!({ "ask": "sheet", "addresses": sheet.addresses() }), &sheet.secret).map(|()| true)
+        self.show("sheet", &PrintedPaper::of_sheet(sheet)).map(|()| true)
     }
 
     fn hand_over_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let words = Zeroizing::new(node.cluster_key()?);
-        self.show(json!({ "ask": "key" }), &VaultSecret::from_words(&words)?).map(|()| Some(words))
+        self.show("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?)).map(|()| Some(words))
     }
 }

@@ -6,6 +6,7 @@ use potluck_engine::message::Message;
 use tokio::time::Instant;
 
 use super::guide::{Answer, Asker, Guide, Question, refuse};
+use super::paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
 use super::{Code, Wishes};
 use crate::cluster::address::NodeAddress;
 use crate::cluster::join::JoinError;
@@ -56,10 +57,10 @@ fn paper(answer: &Answer) -> Result<Paper, MachineError> {
     Ok(Paper { secret, sheet, address: address(answer)?, printed: printed_addresses(&answer.text) })
 }
 
-/// The addresses in the text of the page's sheet, one on a line between two of its headings (`page/web/questions.js`).
+/// The addresses in the text of the page's sheet, one on a line between two of its headings.
 fn printed_addresses(text: &str) -> Option<NodeAddress> {
-    let (_, rest) = text.split_once("Addresses of the club")?;
-    let lines = rest.lines().take_while(|line| !line.contains("To get the files back"));
+    let (_, rest) = text.split_once(ADDRESSES_HEADING)?;
+    let lines = rest.lines().take_while(|line| !line.contains(RECOVERY_HEADING));
     let bare = lines.map(|line| line.trim_matches(|sign: char| sign.is_whitespace() || "•*-".contains(sign)));
     Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
 }
@@ -242,20 +243,25 @@ pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineEr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::operations::ways::{PaperBlock, PrintedPaper};
 
     #[test]
     fn the_whole_text_of_the_pages_sheet_is_read() {
-        let script = include_str!("../../page/web/questions.js");
-        let start = script.find("heading(\"Potluck recovery sheet").unwrap();
-        let sheet = &script[start..start + script[start..].find("];").unwrap()];
-        let texts = Vec::from_iter(sheet.split('"').skip(1).step_by(2).filter(|text| text.contains(' ')));
-        let words = [["abandon"; 23].as_slice(), &["art"]].concat();
+        let secret = VaultSecret::from_bytes([0; 32]);
+        let cluster = potluck_proto::id::ClusterId([1; 32]);
+        let PrintedPaper { words, blocks, .. } =
+            PrintedPaper::of_sheet(&RecoverySheet { secret, cluster, nodes: Vec::new() });
         // Browsers copy a list with its numbers and bullets, or without them.
         for (form, bullet) in [("X\n", ""), ("    N. X\n", "  • ")] {
             let line = |(number, word): (u32, &&str)| form.replace('N', &number.to_string()).replace('X', word);
             let list = String::from_iter((1..).zip(&words).map(line));
             let addresses = format!("{bullet}nas.example.org\n{bullet}203.0.113.7:4702\n{bullet}");
-            let text = [&texts[..2], &[&list, texts[2], &addresses], &texts[3..]].concat().join("\n");
+            let texts = blocks.iter().map(|block| match *block {
+                PaperBlock::Heading(text) | PaperBlock::Paragraph(text) => text,
+                PaperBlock::Words => list.as_str(),
+                PaperBlock::Addresses => addresses.as_str(),
+            });
+            let text = Vec::from_iter(texts).join("\n");
             let read = paper(&Answer { text: text.into(), ..Answer::default() }).unwrap();
             assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
         }

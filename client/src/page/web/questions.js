@@ -194,27 +194,50 @@ function alone() {
   };
 }
 
+/** How long a download may take to begin. The browser then forgets its bytes. */
+const DOWNLOAD_MS = 60_000;
+
+/**
+ * @param {string} name
+ * @param {string} base64
+ */
+function savePdf(name, base64) {
+  const bytes = Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0));
+  const href = URL.createObjectURL(new Blob([bytes], { type: "application/pdf" }));
+  make("a", { href, download: `${name}.pdf` }).click();
+  setTimeout(() => URL.revokeObjectURL(href), DOWNLOAD_MS);
+}
+
+// A browser that prints to a PDF copies the page's title into it, and backups recognise a paper by its title.
+const usualTitle = document.title;
+addEventListener("beforeprint", () => (document.title = document.getElementById("sheet")?.dataset.title ?? usualTitle));
+addEventListener("afterprint", () => (document.title = usualTitle));
+
 /** @returns {Screen} */
-function paper(/** @type {Extract<Question, { ask: "sheet" | "key" }>} */ { ask, words: all, number, addresses = [] }) {
+function paper(/** @type {Extract<Question, { ask: "sheet" | "key" }>} */ { ask, title, words: all, addresses, blocks, number, pdf }) {
   const [label, word] = field(`Then type word ${number} from your paper`, make("input", { required: true }));
-  const heading = (/** @type {string} */ name) => make("h2", {}, name);
-  const list = make("ol", { translate: false }, ...all.map((one) => make("li", {}, one)));
-  const sheet = ask === "key"
-    ? [heading("Potluck: the club’s key"), list, text("These words bring back no files. They let you throw a machine out of the club, and invite from a new one. Keep them apart from this computer.")]
-    : [
-      heading("Potluck recovery sheet"), text("Whoever reads these words can read your files. Keep the paper away from this computer, where fire and thieves do not come."),
-      list,
-      heading("Addresses of the club"), make("ul", { translate: false }, ...addresses.map((one) => make("li", {}, one)), make("li", { className: "blank" }), make("li", { className: "blank" })),
-      text("Not every address works from every house: if one does not answer, try the next. Later, add the addresses that your page lists under Club."),
-      heading("To get the files back"),
-      text("Install Potluck on any computer, start it, and choose “I have lost my computer”. Type the words and one address. If none answers, nothing is lost: any member can tell you a newer one, and the words never change."),
-      heading("If you inherit this"),
-      text("The photos and papers of this sheet’s owner lie encrypted on the computers of some friends. Only these words open them, and nobody can replace the words. Do as above, and soon: ask the friends to keep their machines running until you have."),
-    ];
+  const items = (/** @type {string[]} */ lines) => lines.map((line) => make("li", {}, line));
+  const blankLine = () => make("li", { className: "blank" });
+  const sheet = make("article", { id: "sheet" }, ...blocks.map((block) => {
+    switch (block.kind) {
+      case "heading": return make("h2", {}, block.text);
+      case "paragraph": return text(block.text);
+      case "words": return make("ol", { translate: false }, ...items(all));
+      case "addresses": return make("ul", { translate: false }, ...items(addresses), blankLine(), blankLine());
+    }
+  }));
+  sheet.dataset.title = title;
   const print = make("button", { type: "button", onclick: () => window.print() }, "Print");
+  const save = make("button", { type: "button", onclick: () => savePdf(title, pdf) }, "Save as PDF");
   return {
     title: ask === "key" ? "Print the club’s key too" : "Print this sheet, or copy it by hand",
-    parts: [text("This computer will not keep the words."), make("article", { id: "sheet" }, ...sheet), make("p", { className: "row" }, print), label],
+    parts: [
+      text("This computer will not keep the words."),
+      sheet,
+      make("p", { className: "row" }, print, save),
+      make("p", { className: "quiet" }, "No printer here? Use this page’s “Save as PDF”: backups leave that file out. Print it elsewhere, and then delete it."),
+      label,
+    ],
     go: "I have it on paper",
     read: () => ({ text: word.value }),
   };

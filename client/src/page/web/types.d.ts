@@ -94,7 +94,10 @@ export type Question =
   | { ask: "link"; link: string; target: string }
   | ({ ask: "space" } & Outlook)
   | { ask: "door"; forward: string; has_refused: boolean }
-  | { ask: "sheet" | "key"; words: string[]; number: number; addresses?: string[] };
+  | { ask: "sheet" | "key"; title: string; words: string[]; addresses: string[]; blocks: PaperBlock[]; number: number; pdf: string };
+
+/** See `operations/ways/paper.rs`. */
+export type PaperBlock = { kind: "heading" | "paragraph"; text: string } | { kind: "words" } | { kind: "addresses" };
 
 export interface Answer {
   way?: string; text?: string; address?: string; folders?: string[]; skipped?: string[]; computer?: number | null;

@@ -1,0 +1,82 @@
+//! What the web UI's two papers say: the recovery sheet, and the cluster's key. The screen and the PDF show the same.
+
+use potluck_proto::id::ClusterId;
+use potluck_proto::key::SecretKey;
+use potluck_proto::text::phrase::Key;
+use serde::Serialize;
+
+use crate::archive::Secrets;
+use crate::vault::keys::{VaultSecret, WORD_COUNT};
+use crate::vault::sheet::RecoverySheet;
+
+/// The headings above and below a sheet's addresses.
+pub(super) const ADDRESSES_HEADING: &str = "Addresses of the club";
+pub(super) const RECOVERY_HEADING: &str = "To get the files back";
+
+/// A document with 24 words, for printing.
+#[derive(Serialize)]
+pub(crate) struct PrintedPaper {
+    /// The document's title, by which backups recognise a PDF of it.
+    pub(crate) title: String,
+    pub(crate) words: [&'static str; WORD_COUNT],
+    pub(crate) addresses: Vec<String>,
+    pub(crate) blocks: Vec<PaperBlock>,
+}
+
+/// A part of a paper.
+#[derive(Clone, Copy, Serialize)]
+#[serde(tag = "kind", content = "text", rename_all = "kebab-case")]
+pub(crate) enum PaperBlock {
+    Heading(&'static str),
+    Paragraph(&'static str),
+    /// The numbered words.
+    Words,
+    /// The addresses, and blank lines for more.
+    Addresses,
+}
+
+impl PrintedPaper {
+    pub(crate) fn of_sheet(sheet: &RecoverySheet) -> Self {
+        let blocks = vec![
+            PaperBlock::Heading("Potluck recovery sheet"),
+            PaperBlock::Paragraph(
+                "Whoever reads these words can read your files. Keep the paper away from this computer, where fire and \
+                 thieves do not come.",
+            ),
+            PaperBlock::Words,
+            PaperBlock::Heading(ADDRESSES_HEADING),
+            PaperBlock::Addresses,
+            PaperBlock::Paragraph(
+                "Not every address works from every house: if one does not answer, try the next. Later, add the \
+                 addresses that your page lists under Club.",
+            ),
+            PaperBlock::Heading(RECOVERY_HEADING),
+            PaperBlock::Paragraph(
+                "Install Potluck on any computer, start it, and choose “I have lost my computer”. Type the words and \
+                 one address. If none answers, nothing is lost: any member can tell you a newer one, and the words \
+                 never change.",
+            ),
+            PaperBlock::Heading("If you inherit this"),
+            PaperBlock::Paragraph(
+                "The photos and papers of this sheet’s owner lie encrypted on the computers of some friends. Only \
+                 these words open them, and nobody can replace the words. Do as above, and soon: ask the friends to \
+                 keep their machines running until you have.",
+            ),
+        ];
+        let title = Secrets::sheet_title(sheet.secret.keys().vault());
+        Self { title, words: sheet.secret.words(), addresses: sheet.addresses(), blocks }
+    }
+
+    pub(crate) fn of_cluster_key(key: &Key) -> Self {
+        let blocks = vec![
+            PaperBlock::Heading("Potluck: the club’s key"),
+            PaperBlock::Words,
+            PaperBlock::Paragraph(
+                "These words bring back no files. They let you remove a machine from the club, and give space and \
+                 invite from a new computer if this one is lost. Keep them apart from this computer.",
+            ),
+        ];
+        let title = Secrets::cluster_key_title(ClusterId::from(SecretKey::from_seed(key).public()));
+        Self { title, words: VaultSecret::from_bytes(**key).words(), addresses: Vec::new(), blocks }
+    }
+}
