@@ -253,6 +253,7 @@ fn of_machine(error: &MachineError) -> Option<String> {
         MachineError::NotInvited | MachineError::SpaceWithoutInvitation | MachineError::NoVaultYet => {
             "That needs an invitation. Ask the club's founder for one."
         }
+        MachineError::SpaceWithoutClusterKey => "That needs the 24 words of the club's key.",
         MachineError::NoContainer => "The container “node” does not run. Start it, and try again.",
         MachineError::NoNode => "This computer gives no space.",
         MachineError::Stopped => STOPPED,

@@ -31,7 +31,7 @@ pub use self::doctor::Examination;
 pub use self::error::{ControlError, Failure};
 pub use self::invite::{Invited, OpenInvite};
 use self::operator::Operator;
-pub use self::request::{Admits, Decision, InviteTerms, Request, Setting, Text};
+pub use self::request::{Admits, Decision, InviteTerms, Readmission, Request, Setting, Text};
 pub use self::survey::{JoinForecast, SchemeChoice};
 use crate::identity;
 
@@ -86,8 +86,11 @@ async fn carry_out(data: &Path, request: Request) -> anyhow::Result<Reply> {
     Ok(match request {
         Request::About { wait } => Reply::Facts(about::facts(data, wait).await?.map(Box::new)),
         Request::Ping => running(data, async |node| node.status().await).await.map(|_| Reply::Done)?,
-        Request::Found { settings } => make(data, &settings, None).await?,
-        Request::Join { token, doors, settings } => make(data, &settings, Some((token, places(&doors)?))).await?,
+        Request::Found { settings } => make(data, &settings, NodeOrigin::NewCluster).await?,
+        Request::Join { token, doors, settings } => {
+            make(data, &settings, NodeOrigin::Invite { token, doors: places(&doors)? }).await?
+        }
+        Request::Rejoin { readmission, settings } => make(data, &settings, NodeOrigin::ClusterKey(readmission)).await?,
         Request::Set { settings } => {
             let (args, is_typed) = setup::read_settings(data, &settings)?;
             setup::set(&args, is_typed).map(|_| Reply::Done)?
@@ -127,21 +130,29 @@ async fn carry_out(data: &Path, request: Request) -> anyhow::Result<Reply> {
     })
 }
 
-/// Makes a node: by a token with further doors, or as a founder.
-async fn make(
-    data: &Path,
-    settings: &[(Setting, String)],
-    admission: Option<(String, Vec<Address>)>,
-) -> anyhow::Result<Reply> {
+/// What admits a new node.
+enum NodeOrigin {
+    NewCluster,
+    /// The token also leads to the `doors`.
+    Invite {
+        token: String,
+        doors: Vec<Address>,
+    },
+    ClusterKey(Readmission),
+}
+
+async fn make(data: &Path, settings: &[(Setting, String)], origin: NodeOrigin) -> anyhow::Result<Reply> {
     let (args, is_typed) = setup::read_settings(data, settings)?;
     let config = args.load()?;
     let change = keep::Change::plan(&config, &args, is_typed)?;
-    if let Some((token, doors)) = admission {
-        let mut token = token.parse()?;
-        setup::add_doors(&mut token, &doors).await?;
-        setup::join(&config, token).await?;
-    } else {
-        setup::begin_shares(data, &setup::found(&config)?.0)?;
+    match origin {
+        NodeOrigin::NewCluster => setup::begin_shares(data, &setup::found(&config)?.0)?,
+        NodeOrigin::Invite { token, doors } => {
+            let mut token = token.parse()?;
+            setup::add_doors(&mut token, &doors).await?;
+            setup::join(&config, token).await?;
+        }
+        NodeOrigin::ClusterKey(readmission) => setup::rejoin(data, &readmission)?,
     }
     change.map_or(Ok(()), keep::Change::write).map(|()| Reply::Done)
 }

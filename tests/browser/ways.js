@@ -218,6 +218,32 @@ const stories = {
     await arrives(5);
     await says(page, "recovery", "Your files are back");
   },
+  async founderRecovers([all, place, key]) {
+    await loses([all, place]);
+    await says(page, "setup-body", "the 24 words of the club's key");
+    await go();
+    await screen("Give your space again", "cluster-key");
+    const field = page.locator("#setup-body").getByLabel("The 24 words of the club");
+    await field.fill(all);
+    await go();
+    await says(page, "setup-said", "not this club's key");
+    await field.fill(key);
+    await go();
+    await arrives(6);
+    await says(page, "recovery", "Your files are back");
+    assert.doesNotMatch(await page.innerText("body"), /ask the (club's )?founder/i);
+  },
+  async founderGivesSpace([key]) {
+    await page.getByRole("link", { name: "Club" }).click();
+    await page.locator("#own-actions").getByRole("button", { name: "Give space" }).click();
+    await screen("Give space on this computer", "give-by-key");
+    await page.locator("#setup-body").getByLabel("24 words of the club").fill(key);
+    await go();
+    await screen("How much space", "former-space");
+    assert.equal(await page.getByLabel("How much do you give").inputValue(), "1 GB");
+    await go();
+    await button("Invite a friend").waitFor();
+  },
   async robbed(paper) {
     await way("I have lost my computer");
     await go();

@@ -93,6 +93,9 @@ fn after_machine(error: &MachineError) -> String {
             ": give the token that a member has made for you with 'potluck invite'. Another computer of yours needs \
              only your words (--words FILE), and after a loss 'potluck recover' does it all"
         }
+        MachineError::SpaceWithoutClusterKey => {
+            ": run 'potluck join --cluster-key FILE', with its 24 words in that file"
+        }
         MachineError::NoVaultYet => ": give the token again, or a new one",
         MachineError::OtherNode(_) => ": run 'potluck leave' before you make another",
         MachineError::NoNode => {

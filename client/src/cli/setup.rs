@@ -12,7 +12,7 @@ mod terminal;
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use potluck_engine::agent::Settings;
@@ -21,6 +21,7 @@ use potluck_node::config::Switch;
 use potluck_node::control::{About, Setting};
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
+use zeroize::Zeroizing;
 
 pub(super) use self::errands::errand;
 pub(super) use self::invite::{Invite, invite};
@@ -37,6 +38,7 @@ use super::options::Options;
 use super::profile::run_by_hand;
 use super::terminal::screen::Screen;
 use super::terminal::table::Table;
+use super::terminal::words::whole_sheet;
 use super::terminal::{passphrase, prompt};
 use super::vault::tell_of_theft;
 use crate::ExitCode;
@@ -56,6 +58,10 @@ pub(super) struct Join {
     /// Give this computer a key of its own, if it was copied from another one or was replaced. It needs your words
     #[arg(long, conflicts_with = "token")]
     new_key: bool,
+    /// File with the 24 words of the cluster's key; - is standard input. A founder whose node is lost then gives space
+    /// again without a token
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["token", "new_key"])]
+    cluster_key: Option<PathBuf>,
     #[command(flatten)]
     pub(super) setup: Setup,
 }
@@ -167,25 +173,34 @@ fn needs_terminal(yes: bool) -> Result<(), Usage> {
     if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
 }
 
-pub(super) async fn join(context: &Context<'_>, Join { token, new_key, setup }: Join) -> anyhow::Result<ExitCode> {
+/// The text of the file that `--cluster-key` names.
+fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<String>>> {
+    let Some(file) = file else { return Ok(None) };
+    let text = if file == Path::new("-") { prompt::paste("the cluster's key")? } else { whole_sheet(Some(file))? };
+    Ok(Some(text))
+}
+
+pub(super) async fn join(context: &Context<'_>, args: Join) -> anyhow::Result<ExitCode> {
+    let Join { token, new_key, cluster_key, setup } = args;
     let way = match token.is_empty() {
         true if new_key => Way::NewKey,
         true => Way::Unsaid,
         false => Way::of_token(&prompt::token(&token)?)?,
     };
-    Box::pin(set_up(context, setup, way)).await
+    let wishes = Wishes { cluster_key: read_cluster_key(cluster_key.as_deref())?, ..setup.wishes(&context.options) };
+    Box::pin(set_up(context, &setup, way, &wishes)).await
 }
 
 pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<ExitCode> {
-    Box::pin(set_up(context, setup, Way::Found)).await
+    Box::pin(set_up(context, &setup, Way::Found, &setup.wishes(&context.options))).await
 }
 
-async fn set_up(context: &Context<'_>, args: Setup, way: Way) -> anyhow::Result<ExitCode> {
+async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) -> anyhow::Result<ExitCode> {
     needs_terminal(args.yes)?;
     let (words, sheet) = (context.options.words.as_deref(), args.sheet.as_deref());
     let writes_key = args.lock || (args.yes && !args.no_lock);
     let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
-    let arrived = Box::pin(ways::set_up(host(context), &guide, way, &args.wishes(&context.options))).await?;
+    let arrived = Box::pin(ways::set_up(host(context), &guide, way, wishes)).await?;
     if let Some(file) = sheet.filter(|file| !file.exists()) {
         context.screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
@@ -272,6 +287,7 @@ impl Setup {
             has_words: options.words.is_some(),
             writes_sheet: self.sheet.is_some(),
             loss: Default::default(),
+            cluster_key: None,
         }
     }
 }

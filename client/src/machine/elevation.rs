@@ -23,8 +23,8 @@ pub(super) const CALL: [&str; 2] = ["service", "call"];
 /// The helper ends after so long without a request. The desktop then asks again.
 const IDLE: Duration = Duration::from_secs(900);
 
-/// Most bytes of a request.
-const REQUEST_LIMIT: u64 = 1 << 20;
+/// Most bytes of a request. The longest has a member table of up to 14 MiB, with four characters for each byte.
+const REQUEST_LIMIT: u64 = 64 << 20;
 
 /// How a process has ended.
 #[derive(Serialize, Deserialize)]

@@ -78,6 +78,8 @@ pub(crate) enum MachineError {
     NotInvited,
     #[error("giving space needs an invitation: ask for one, and run 'potluck join TOKEN'")]
     SpaceWithoutInvitation,
+    #[error("no machine can invite this one, so giving space needs the cluster's key")]
+    SpaceWithoutClusterKey,
     #[error("this machine has a node but no vault yet")]
     NoVaultYet,
     #[error("this machine's node is in {}", human::path(.0))]
@@ -151,6 +153,7 @@ impl MachineError {
             | Self::Joined
             | Self::NotInvited
             | Self::SpaceWithoutInvitation
+            | Self::SpaceWithoutClusterKey
             | Self::NoVaultYet => ExitCode::Usage,
             Self::NoNode | Self::NoBackupBefore | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
             Self::CannotLeave(_) => ExitCode::Unavailable,

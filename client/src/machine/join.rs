@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use potluck_engine::agent::Settings;
 use potluck_engine::recovery::{Recovery, ShutOut};
-use potluck_node::control::{About, Admits, Decision, InviteTerms, Request, Setting};
+use potluck_node::control::{About, Admits, Decision, InviteTerms, Readmission, Request, Setting};
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::{durable, os};
@@ -35,6 +35,8 @@ const SHEET_SHOWN: &str = "sheet.shown";
 pub(crate) enum Admission {
     Founding,
     Invited(ShortToken),
+    /// Its member has the cluster's key, and needs no invite.
+    ByClusterKey(Readmission),
     /// It is in one.
     Known,
 }
@@ -119,6 +121,8 @@ pub(crate) struct Join<'a> {
     no_service: bool,
     /// The machine that has joined with the vault still counts, even if it is off now.
     pub(crate) is_further_machine: bool,
+    /// The bytes that the node has given whose place this one takes.
+    pub(crate) former_space: Option<u64>,
 }
 
 impl<'a> Join<'a> {
@@ -148,6 +152,7 @@ impl<'a> Join<'a> {
             lacks_device: !vault.backs_up_itself()? && nightly.lacks_device(&vault)?,
             no_service,
             is_further_machine: false,
+            former_space: None,
             nightly,
             vault,
         })
@@ -200,7 +205,8 @@ impl<'a> Join<'a> {
 
     /// Whether a locked machine gets a new node. Only the words can say that it takes the former one's place.
     pub(crate) fn returns_locked(&self) -> Result<bool, MachineError> {
-        Ok(self.about.is_none() && self.may_have_node() && self.vault.has_one_key()?)
+        let has_cluster_key = matches!(self.admission, Admission::ByClusterKey(_));
+        Ok(self.about.is_none() && self.may_have_node() && !has_cluster_key && self.vault.has_one_key()?)
     }
 
     /// Whether this run founds a cluster.
@@ -411,10 +417,17 @@ impl<'a> Join<'a> {
                 let doors = doors.iter().map(Address::to_string).collect();
                 self.node.call(&Request::Join { token: token.to_string(), doors, settings })?;
             }
+            (None, Admission::ByClusterKey(readmission)) => {
+                self.node.call(&Request::Rejoin { readmission: readmission.clone(), settings })?;
+            }
             (None, _) => _ = self.node.call(&Request::Found { settings })?,
         }
         self.node.add_disks(disks, *moves, false)?;
-        let about = self.node.start(!runs_so, &doors)?;
+        let mut about = self.node.start(!runs_so, &doors)?;
+        if let Admission::ByClusterKey(readmission) = &self.admission {
+            self.node.call(&Request::TakeOver { key: readmission.key })?;
+            about = self.node.running()?;
+        }
         if self.about.is_some() && !disks.is_empty() {
             self.host.listener.tell(Notice::DiskAdded { moves: *moves });
         }
@@ -553,6 +566,8 @@ fn check_cluster(
             return Err(MachineError::NodeOfOtherCluster);
         }
         (Admission::Founding, Some(about)) if !about.is_founders() => return Err(MachineError::Joined),
+        // The key was checked against the vault's cluster.
+        (Admission::ByClusterKey(_), None) => return Ok(()),
         (Admission::Known, None) if may_lack_node => return Ok(()),
         (Admission::Known, None) => return Err(MachineError::NotInvited),
         (Admission::Known, Some(about)) if of_vault.is_none() && !about.is_founders() => {

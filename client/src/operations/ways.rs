@@ -26,6 +26,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::notice::Targets;
 use potluck_proto::text::{bare, same_name};
+use zeroize::Zeroizing;
 
 pub(crate) use self::door::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
 use self::folders::Belongings;
@@ -35,11 +36,14 @@ use self::lost::Found;
 pub(crate) use self::lost::{named_computer, which_computer};
 pub(crate) use self::paper::{PaperBlock, PrintedPaper};
 pub(crate) use self::planning::as_of;
+use self::succession::Succession;
+pub(crate) use self::succession::cluster_key;
 use crate::cluster::address::NodeAddress;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::error::{MachineError, step};
 use crate::machine::host::{Host, Notice};
 use crate::machine::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
+use crate::operations::govern::Governor;
 use crate::session::{Choices, Session, SessionError};
 use crate::tasks::theft::LockedOut;
 use crate::tasks::waiting;
@@ -93,6 +97,8 @@ pub(crate) struct Wishes {
     pub(crate) has_words: bool,
     pub(crate) writes_sheet: bool,
     pub(crate) loss: Loss,
+    /// The words of the cluster's key, with which a member who has had a node gets another without an invite.
+    pub(crate) cluster_key: Option<Zeroizing<String>>,
 }
 
 /// What the user has said about a lost computer.
@@ -215,13 +221,17 @@ pub(crate) async fn set_up<'a, G: Guide>(
         Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
         Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
     };
+    // A recovery adds its node last.
+    let wants_node = wishes.space.map_or(wishes.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
     let join = match survey(admission.clone()) {
-        Ok(join) if join.may_have_node() || wishes.space.is_none_or(|space| space.0 == 0) => join,
+        Ok(join) if join.may_have_node() || !wants_node => join,
         // A successor that was stopped before it had joined has left an empty folder.
-        surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => match succession::survey_unasked(host, wishes).await? {
-            Some(successor) => successor,
-            None => surveyed?,
-        },
+        surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => {
+            match (Succession { host, asker, wishes }).survey_later().await? {
+                Some(successor) => successor,
+                None => surveyed?,
+            }
+        }
         Err(why) => return Err(why.into()),
     };
     guide.prepare(&join.vault)?;
@@ -285,6 +295,12 @@ async fn finish<'a, G: Guide>(
         }
         None => None,
     };
+    // An earlier run may have been stopped between the node's admission and its mandate.
+    if let Some(words) = &wishes.cluster_key
+        && about.as_ref().is_some_and(|about| !about.is_founders())
+    {
+        Governor::find(host)?.take_over(words)?;
+    }
     if !wishes.asks
         && !join.vault.is_set_up()
         && let Some(club) = about.as_ref().and_then(Club::of_node).or(answers.club).filter(Club::has_backups)
@@ -322,14 +338,8 @@ async fn finish<'a, G: Guide>(
     }
     if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
         let coming = Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
-        // It comes last, and a failure is only a notice: the files matter more.
-        match Box::pin(succession::take_place(host, wishes, &options.passphrase, coming)).await {
-            Ok(about) => {
-                options.space = about.as_ref().and_then(|it| it.capacity).map_or(options.space, ByteSize);
-                joined.about = about;
-            }
-            Err(why) => host.listener.tell(Notice::NoSuccessor(why)),
-        }
+        joined.about = Box::pin(Succession { host, asker, wishes }.take_place(&options.passphrase, coming)).await?;
+        options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(options.space, ByteSize);
     }
     if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_proto::os::sleep_warning()) {
         host.listener.tell(Notice::Sleeps(warning));

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use potluck_proto::club::Change;
 use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 /// One call. Each names its [`Reply`](super::Reply), unless that is `Done`. A key is the seed of the cluster's.
@@ -21,6 +23,8 @@ pub enum Request {
     Found { settings: Vec<(Setting, String)> },
     /// Makes a node by a token, which also leads to the `doors`.
     Join { token: String, doors: Vec<String>, settings: Vec<(Setting, String)> },
+    /// Makes a node for a member who has the cluster's key. No other node needs to invite it.
+    Rejoin { readmission: Readmission, settings: Vec<(Setting, String)> },
     /// Keeps settings for the next start.
     Set { settings: Vec<(Setting, String)> },
     /// `Resized`.
@@ -67,6 +71,25 @@ impl Request {
             Self::AddDisks { disks, .. } => disks,
             _ => &[],
         }
+    }
+}
+
+/// What a node needs to admit itself to a cluster.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Readmission {
+    /// The seed of the cluster's key.
+    pub key: [u8; 32],
+    /// The vault of the member whose node it will be.
+    pub(super) vault: Text<VaultId>,
+    /// The member table, as the protobuf message `Table`.
+    pub(super) table: Vec<u8>,
+}
+
+impl Readmission {
+    /// `table` should be current, as the new node finds the others by it.
+    #[must_use]
+    pub fn new(key: &[u8; 32], vault: VaultId, table: &MemberTable) -> Self {
+        Self { key: *key, vault: Text(vault), table: table.to_wire().encode_to_vec() }
     }
 }
 

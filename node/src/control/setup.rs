@@ -15,13 +15,13 @@ use potluck_proto::invite::Invitation;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
 use potluck_proto::transport::look_up;
-use potluck_proto::wire::admin;
+use potluck_proto::wire::{self, admin};
 use prost::Message;
 use rand::SeedableRng;
 
 use super::keep::Change;
 use super::operator::Operator;
-use super::request::Setting;
+use super::request::{Readmission, Setting};
 use crate::config::{Config, ConfigArgs};
 use crate::identity::{self, TABLE};
 use crate::membership::join::{self, JoinError};
@@ -63,6 +63,20 @@ pub(crate) fn begin_shares(data: &Path, key: &SecretKey) -> anyhow::Result<()> {
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
     let table = MemberTable::new(cluster.public().into()).decree(cluster.into(), [Ruling::Shares(true)]);
     durable::replace(&data.join(TABLE), &table.encode_to_vec())
+}
+
+/// Makes a node whose certificate the cluster's key signs. The key is not saved.
+pub(super) fn rejoin(data: &Path, readmission: &Readmission) -> anyhow::Result<()> {
+    let key = SecretKey::from_seed(&readmission.key);
+    // The table takes only the entries of this key's cluster.
+    let mut table = MemberTable::new(key.public().into());
+    table.merge(&wire::Table::decode(&readmission.table[..])?);
+    let node = identity::prepare(data, &mut rng()?)?.public().into();
+    let cert = table.readmit(&key, readmission.vault.0, node, system_clock()());
+    let cert = cert.context("this member has never had a node in the cluster of that key")?;
+    // There is no log yet. The node imports this file when it starts.
+    durable::replace(&data.join(TABLE), &table.to_wire().encode_to_vec())?;
+    Ok(identity::admit(data, &cert)?)
 }
 
 /// Lets a token also lead to these places.

@@ -4,7 +4,8 @@
 //! on, and no other member can forge it. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberTable, SignedRecord, Standing};
-use crate::cert::Revocation;
+use crate::cert::{MemberCert, Revocation};
+use crate::decree::{Owner, Ruling};
 use crate::id::{DeviceId, NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::name::NodeName;
@@ -118,6 +119,49 @@ impl MemberTable {
         vacant.filter(|_| has_waited && !self.ends(vault))
     }
 
+    /// Whether a node is no member any more, or its owner has reported it.
+    fn is_gone(&self, node: NodeId) -> bool {
+        self.standing(&node) != Some(Standing::Member) || self.loss_reports().any(|report| report.record.node() == node)
+    }
+
+    /// The newest node of a vault's member that has no successor, preferably one that is gone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn former_node(&self, vault: &VaultId) -> Option<&SignedRecord> {
+        let is_replaced = |record: &SignedRecord| self.replaced().any(|(node, _)| node == record.node());
+        let nodes = self.machines_of(vault);
+        nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
+    }
+
+    /// Whether a vault's member probably has the paper with the cluster's key: it has founded the cluster, or its
+    /// nodes are the only ones that could invite.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_hold_cluster_key(&self, vault: &VaultId) -> bool {
+        let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
+        let invites = |record: &SignedRecord| is_founders(record) || self.mandate(&record.node()).is_some();
+        let is_own = |record: &SignedRecord| self.machines_of(vault).any(|own| own.node() == record.node());
+        let has_other_inviter = self.members().any(|record| invites(record) && !is_own(record));
+        self.machines_of(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
+    }
+
+    /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
+    /// [former node](Self::former_node) is gone, the new one replaces it. `None` if the member has never had a node.
+    #[doc(hidden)]
+    pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
+        let former = self.former_node(&vault)?;
+        let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
+        let mut rulings = Vec::new();
+        if self.is_gone(former.node()) {
+            rulings.push(Ruling::Replaced(former.node(), former.generation));
+        }
+        if self.owner(&vault)?.node.is_none_or(|own| self.is_gone(own)) {
+            rulings.push(Ruling::Belongs(vault, Owner { zone: cert.zone().into(), node: Some(node) }));
+        }
+        self.merge(&self.decree(key.into(), rulings));
+        Some(cert)
+    }
+
     fn reported_by(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> {
         self.loss_reports().filter(move |report| report.vault == *vault).map(|report| report.record)
     }
@@ -166,8 +210,7 @@ impl MemberTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cert::{MemberCert, VaultCert};
-    use crate::decree::{Owner, Ruling};
+    use crate::cert::VaultCert;
     use crate::ending::Ending;
     use crate::member::{MemberRecord, Statement, Verdict};
 
@@ -278,5 +321,20 @@ mod tests {
         decree(&mut table, Ruling::Belongs(vault(BOB), Owner { zone: "bob".into(), node: Some(node(3)) }));
         assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
         assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
+    }
+
+    #[test]
+    fn the_clusters_key_admits_a_node_that_replaces_only_one_that_is_gone() {
+        let mut table = club();
+        let further = table.readmit(&key(CLUSTER), vault(ANN), node(3), 5).unwrap();
+        assert_eq!((further.zone(), table.replaced().count()), ("ann", 0));
+        assert_eq!(table.owner(&vault(ANN)).unwrap().node, Some(node(1)));
+
+        report(&mut table, ANN, 1, Fate::Lost);
+        let successor = table.readmit(&key(CLUSTER), vault(ANN), node(4), 5).unwrap();
+        assert_eq!((successor.zone(), successor.node()), ("ann", node(4)));
+        assert_eq!(Vec::from_iter(table.replaced()), [(node(1), 1)]);
+        assert_eq!(table.owner(&vault(ANN)).unwrap().node, Some(node(4)));
+        assert!(table.readmit(&key(CLUSTER), vault(77), node(5), 5).is_none());
     }
 }

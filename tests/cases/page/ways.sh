@@ -100,11 +100,39 @@ case_a_second_try_keeps_the_answers_and_opening_the_page_starts_the_node() {
     grep 'exclude-path.*Downloads' home/ann/keys/default/nightly.toml
     ends 2 at ann potluck join --yes --space 1kB
     says 'too little'
-    at ann potluck join --yes --sheet sheet.txt
+    at ann potluck join --yes --no-lock --sheet sheet.txt
     switches_off ann
     at ann potluck open --print
     at ann potluck node status | grep '1 up of 1'
     at ann potluck leave --yes --force --end-vault
     at ann potluck open --print
     ends 1 at ann potluck node status
+}
+
+case_a_founder_comes_back_with_the_clusters_key() {
+    local key
+    club
+    forwards bob
+    house cat
+    joins cat --no-backup
+    key=$(<home/ann/sheet.txt.cluster)
+    has ann letter.txt 'Dear all'
+    backs_up ann
+    loses ann
+    house anna
+    browses anna founderRecovers "$(words ann)" "$(outside bob)" "$key"
+    eventually eval "at bob potluck node status | grep '3 up of 3'"
+    grep 'capacity.*1 \?GB' home/anna/keys/.node/node.toml
+    [ ! -e home/anna/keys/.node/cluster.key ]
+    at anna potluck invite dan
+
+    # The next time, the second paper turns up later.
+    has_backup anna
+    loses anna
+    house annie
+    at annie potluck recover --yes --sheet "$here/ann.txt" --at "$(outside bob)" --computer anna-pc 2>warning
+    grep 'no space yet.*--cluster-key' warning
+    browses annie founderGivesSpace "$key"
+    eventually eval "at bob potluck node status | grep '3 up of 3'"
+    at annie potluck invite eve
 }

@@ -326,6 +326,12 @@ fn machine_unclear(labels: &[String], fate: Fate) -> Worded {
 }
 
 fn no_successor(why: MachineError) -> Worded {
+    if matches!(why, MachineError::SpaceWithoutClusterKey | MachineError::Garbled(_)) {
+        return warning(
+            "This computer gives no space yet. Choose “Give space” under Club, and type the 24 words of the club's key.",
+            format!("this computer gives no space yet ({why}). Later, run 'potluck join --cluster-key FILE'"),
+        );
+    }
     let plain =
         "This computer gives no space yet. Ask the founder for an invitation, and choose “Give space” under Club.";
     if matches!(why, MachineError::SpaceWithoutInvitation) {

@@ -12,7 +12,7 @@ use potluck_engine::recovery::{Plan, Recovery};
 use potluck_proto::text::same_name;
 
 use super::terminal::Terminal;
-use super::{arrive, needs_terminal, switch};
+use super::{arrive, needs_terminal, read_cluster_key, switch};
 use crate::cli::context::Context;
 use crate::cli::context::from::Folders;
 use crate::cli::failure::{NotCertain, Usage};
@@ -50,6 +50,9 @@ pub(crate) struct Recover {
     #[arg(long, value_name = "SWITCH", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = switch)]
     dht: Option<bool>,
+    /// File with the 24 words of the cluster's key, which a founder needs to give space again. Default: you are asked
+    #[arg(long, value_name = "FILE")]
+    cluster_key: Option<PathBuf>,
     /// The lost computer, if several have backups. With 'none', no files come back
     #[arg(long, value_name = "NAME")]
     computer: Option<String>,
@@ -145,6 +148,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         asks: !args.yes,
         no_service: args.no_service,
         searches_dht: args.dht,
+        cluster_key: read_cluster_key(args.cluster_key.as_deref())?,
         secrets,
         loss,
         ..Wishes::default()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use potluck_engine::message::capital;
 use potluck_proto::human::ByteSize;
+use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
@@ -163,6 +164,23 @@ fn alone(answer: &mut Answer) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Reads words until there are 24, or until an empty line.
+fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
+    eprintln!(
+        "\nNo other machine can invite this one. To give space and to invite again, type the 24 words of the cluster's \
+         key, from your second paper. Or press Enter to do that later:"
+    );
+    let mut text = Zeroizing::new(String::new());
+    while matches!(phrase::read(&text), Err(PhraseError::Count { .. } | PhraseError::Missing(_))) {
+        let line = prompt::ask("")?.ok_or(Interrupted)?;
+        if line.is_empty() {
+            break;
+        }
+        text = Zeroizing::new(format!("{}{}\n", *text, *line));
+    }
+    Ok(text)
+}
+
 impl Terminal<'_> {
     fn recovery(&self, answer: &mut Answer, plan: &Plan) -> anyhow::Result<()> {
         let (screen, is_short) = (self.context.screen, plan.bytes > plan.free);
@@ -263,6 +281,7 @@ impl Guide for Terminal<'_> {
                 let question = format!("How much space do you give? Up to {}{none}", human::size(outlook.free));
                 *answer.text = line(&question, &ByteSize(outlook.default).to_string())?;
             }
+            Question::ClusterKey => answer.text = ask_for_cluster_key()?,
             Question::Seen => {
                 answer.yes = prompt::yes("Potluck has just sent you a test notice. Did you see it?", true)?
             }

@@ -72,6 +72,8 @@ pub(crate) enum Question<'a> {
     Harm { consequences: &'a str },
     /// The space to give, as `text`.
     Space(&'a Outlook),
+    /// The words of the cluster's key as `text`, as no node can invite this one. With none, it gives no space for now.
+    ClusterKey,
     /// Whether the desktop has just shown a test notice: `yes`.
     Seen,
     /// Whether the router may be asked for a port: `yes`.

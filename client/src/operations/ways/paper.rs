@@ -6,7 +6,7 @@ use potluck_proto::text::phrase::Key;
 use serde::Serialize;
 
 use crate::archive::Secrets;
-use crate::vault::keys::{VaultSecret, WORD_COUNT};
+use crate::vault::keys::VaultSecret;
 use crate::vault::sheet::RecoverySheet;
 
 /// The headings above and below a sheet's addresses.
@@ -18,7 +18,7 @@ pub(super) const RECOVERY_HEADING: &str = "To get the files back";
 pub(crate) struct PrintedPaper {
     /// The document's title, by which backups recognise a PDF of it.
     pub(crate) title: String,
-    pub(crate) words: [&'static str; WORD_COUNT],
+    pub(crate) words: Vec<&'static str>,
     pub(crate) addresses: Vec<String>,
     pub(crate) blocks: Vec<PaperBlock>,
 }

@@ -18,6 +18,10 @@ use crate::session::{ListedSnapshot, Session, State};
 const GIVES_SPACE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
                            disk has room. Your system may ask for your password for that.";
 
+const NEEDS_CLUSTER_KEY: &str = "The lost computer gave space to the club, and this one can take that over. Unless a \
+                                 deputy's machine is on, that needs the 24 words of the club's key, from your second \
+                                 paper. Your files come back without them.";
+
 const GOES_ON: &str = "This recovery has begun already, and goes on. Your settings stay as they are.";
 
 const DOUBT: &str = "The time of the theft is not certain, so your programs' settings are put aside too. A thief may \
@@ -187,7 +191,11 @@ impl Planning<'_> {
         }));
         let mut settings = inheritance.map_or_else(|| vec![Message::plain(GOES_ON)], Inheritance::sentences);
         let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
-        settings.extend((had_node && !self.loss.still_works).then(|| Message::plain(GIVES_SPACE)));
+        if had_node && !self.loss.still_works {
+            let holds_key =
+                self.session.cluster().members().view().table.may_hold_cluster_key(&self.session.vault_id());
+            settings.push(Message::plain(if holds_key { NEEDS_CLUSTER_KEY } else { GIVES_SPACE }));
+        }
         settings.extend(
             replaces.then(|| Message::new(format!("{HANDOVER}."), format!("{HANDOVER}, or with 'potluck leave'."))),
         );

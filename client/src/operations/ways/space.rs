@@ -71,8 +71,8 @@ fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u6
     all
 }
 
-/// The default is the present amount, or a quarter of what is free. A newcomer is offered more if that buys the club
-/// its second loss.
+/// The default is the present or the former node's amount, or a quarter of what is free. A newcomer is offered more if
+/// that buys the club its second loss.
 pub(super) fn choose<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -80,8 +80,9 @@ pub(super) fn choose<G: Guide>(
     Answers { club, name, found, .. }: &Answers,
 ) -> Result<ByteSize, G::Error> {
     let (free, present) = (join.free(disks)?, join.present_space());
-    let (mut default, most) =
-        (present.unwrap_or(quarters(1, free).max(LEAST_OFFER.min(free))), space::limit(join, disks)?);
+    let former = join.former_space.and_then(|bytes| of_successor(bytes, free)).map(|size| size.0);
+    let mut default = present.or(former).unwrap_or(quarters(1, free).max(LEAST_OFFER.min(free)));
+    let most = space::limit(join, disks)?;
     if !asker.asks {
         return Ok(ByteSize(default));
     }

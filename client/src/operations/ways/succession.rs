@@ -3,12 +3,17 @@
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
 use potluck_node::cli::About;
+use potluck_node::control::Readmission;
+use potluck_proto::id::ClusterId;
+use potluck_proto::key::SecretKey;
 use potluck_proto::member::{Fate, NodeOfComputer};
+use potluck_proto::text::phrase::{self, Key};
 
+use super::guide::{Answer, Asker, Guide, Question};
 use super::{Wishes, space};
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice, Passphrase};
-use crate::machine::join::{Admission, Join, JoinOptions};
+use crate::machine::join::{Admission, Join, JoinOptions, PassphraseUse};
 use crate::session::Session;
 use crate::tasks::waiting;
 
@@ -43,46 +48,119 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
     is_told
 }
 
-/// Surveys a computer that is to get a node in place of a reported machine. Also returns what that has given.
-/// `None` if the member has no machine whose place another may take unasked.
-async fn survey<'a>(
-    host: Host<'a>,
-    wishes: &Wishes,
-    passphrase: &Passphrase,
-) -> Result<Option<(Join<'a>, u64)>, MachineError> {
-    let session = host.open(&host.chosen_vault()?, passphrase).await?;
-    let surveyed = async {
+/// Reads the words of the key of this `cluster`.
+pub(crate) fn cluster_key(words: &str, cluster: ClusterId) -> Result<Key, MachineError> {
+    let key = phrase::read(words).map_err(|why| MachineError::Garbled(Message::plain(why)))?;
+    if ClusterId::from(SecretKey::from_seed(&key).public()) != cluster {
+        let why = "these words are not this club's key. It is on the founder's second paper, not on the recovery sheet";
+        return Err(MachineError::Garbled(Message::plain(why)));
+    }
+    Ok(key)
+}
+
+/// A computer that is to get a node in place of its member's former one.
+pub(super) struct Succession<'a, 'b, G> {
+    pub(super) host: Host<'a>,
+    pub(super) asker: &'b Asker<'b, G>,
+    pub(super) wishes: &'b Wishes,
+}
+
+impl<'a, G: Guide> Succession<'a, '_, G> {
+    /// Surveys the computer with an invite that some node makes unasked. `None` if the member has no right to one.
+    async fn survey_invited(&self, session: &Session) -> Result<Option<Join<'a>>, MachineError> {
         let Some((lost, bytes)) = session.vacant_machine() else { return Ok(None) };
-        let token = waiting(host.observer, "a machine that can invite", Box::pin(session.invite_successor())).await?;
-        let mut join = Join::survey(host, Admission::Invited(token), wishes.data.clone(), wishes.no_service)?;
+        let token =
+            waiting(self.host.observer, "a machine that can invite", Box::pin(session.invite_successor())).await?;
+        let mut join = self.survey_with(Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
         join.is_further_machine = table.owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost));
-        Ok(Some((join, bytes)))
-    };
-    let surveyed = surveyed.await;
-    session.close().await;
-    surveyed
-}
-
-/// The same if that needs no passphrase.
-pub(super) async fn survey_unasked<'a>(host: Host<'a>, wishes: &Wishes) -> Result<Option<Join<'a>>, MachineError> {
-    let vault = host.chosen_vault()?;
-    if !vault.is_set_up() || vault.needs_passphrase()? != Some(false) {
-        return Ok(None);
+        join.former_space = Some(bytes);
+        Ok(Some(join))
     }
-    Ok(Box::pin(survey(host, wishes, &None)).await?.map(|(join, _)| join))
-}
 
-/// Gives this computer a node in the reported one's place. The files still need `coming` bytes of the disk.
-pub(super) async fn take_place(
-    host: Host<'_>,
-    wishes: &Wishes,
-    passphrase: &Passphrase,
-    coming: u64,
-) -> Result<Option<About>, MachineError> {
-    let (join, bytes) = survey(host, wishes, passphrase).await?.ok_or(MachineError::SpaceWithoutInvitation)?;
-    let space = space::of_successor(bytes, join.free(&[])?.saturating_sub(coming));
-    let space =
-        space.ok_or_else(|| MachineError::Refused(Message::plain("its disk has too little room beside your files")))?;
-    Box::pin(join.add_node(&JoinOptions { space, passphrase: passphrase.clone(), ..JoinOptions::default() })).await
+    fn survey_by_key(&self, session: &Session, words: &str) -> Result<Join<'a>, MachineError> {
+        let key = cluster_key(words, session.cluster_id())?;
+        let table = session.cluster().members().view().table;
+        let former = table.former_node(&session.vault_id()).ok_or(MachineError::SpaceWithoutInvitation)?;
+        let mut join = self.survey_with(Admission::ByClusterKey(Readmission::new(&key, session.vault_id(), &table)))?;
+        join.former_space = Some(former.weight());
+        Ok(join)
+    }
+
+    fn survey_with(&self, admission: Admission) -> Result<Join<'a>, MachineError> {
+        Join::survey(self.host, admission, self.wishes.data.clone(), self.wishes.no_service)
+    }
+
+    /// The inner error says why the computer is not admitted. The outer one ends the dialogue.
+    async fn survey_in(&self, session: &Session) -> Result<Result<Join<'a>, MachineError>, G::Error> {
+        if let Some(words) = &self.wishes.cluster_key {
+            return Ok(self.survey_by_key(session, words));
+        }
+        let invited =
+            self.survey_invited(session).await.and_then(|join| join.ok_or(MachineError::SpaceWithoutInvitation));
+        if invited.is_ok() || !session.cluster().members().view().table.may_hold_cluster_key(&session.vault_id()) {
+            return Ok(invited);
+        }
+        if !self.asker.asks {
+            return Ok(Err(MachineError::SpaceWithoutClusterKey));
+        }
+        let read = |answer: &Answer| match answer.text.trim() {
+            "" => Ok(None),
+            words => cluster_key(words, session.cluster_id()).map(|_| Some(answer.text.clone())),
+        };
+        Ok(match self.asker.until(Question::ClusterKey, read)? {
+            Some(words) => self.survey_by_key(session, &words),
+            None => Err(MachineError::SpaceWithoutClusterKey),
+        })
+    }
+
+    async fn survey(&self, passphrase: &Passphrase) -> Result<Result<Join<'a>, MachineError>, G::Error> {
+        let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
+            Ok(session) => session,
+            Err(why) => return Ok(Err(why.into())),
+        };
+        let surveyed = Box::pin(self.survey_in(&session)).await;
+        session.close().await;
+        surveyed
+    }
+
+    /// Surveys a computer that was recovered earlier. `None` if it needs an invitation from a person.
+    pub(super) async fn survey_later(&self) -> Result<Option<Join<'a>>, G::Error> {
+        let vault = self.host.chosen_vault()?;
+        if !vault.is_set_up() {
+            return Ok(None);
+        }
+        let passphrase = match vault.needs_passphrase().map_err(MachineError::from)? {
+            Some(false) => None,
+            _ if self.wishes.cluster_key.is_some() => {
+                self.asker.guide.passphrase(PassphraseUse::Opening, &vault, false)?
+            }
+            _ => return Ok(None),
+        };
+        match Box::pin(self.survey(&passphrase)).await? {
+            Err(MachineError::SpaceWithoutInvitation) => Ok(None),
+            surveyed => Ok(Some(surveyed?)),
+        }
+    }
+
+    /// Gives this computer a node in the reported one's place. The files still need `coming` bytes of the disk.
+    ///
+    /// A failure is only a notice, since the files matter more.
+    pub(super) async fn take_place(&self, passphrase: &Passphrase, coming: u64) -> Result<Option<About>, G::Error> {
+        let surveyed = Box::pin(self.survey(passphrase)).await?;
+        let added = async {
+            let join = surveyed?;
+            let free = join.free(&[])?.saturating_sub(coming);
+            let space = join.former_space.and_then(|bytes| space::of_successor(bytes, free));
+            let space = space.ok_or_else(|| {
+                MachineError::Refused(Message::plain("its disk has too little room beside your files"))
+            })?;
+            Box::pin(join.add_node(&JoinOptions { space, passphrase: passphrase.clone(), ..JoinOptions::default() }))
+                .await
+        };
+        Ok(added.await.unwrap_or_else(|why| {
+            self.host.listener.tell(Notice::NoSuccessor(why));
+            None
+        }))
+    }
 }

@@ -30,7 +30,8 @@ function errandOf({ action, target }, subject, { governs, hasNode }) {
   switch (action) {
     case "give-space": return { do: hasNode ? "space" : "join-again" };
     case "join-again": case "leave": case "start": case "new-words": return { do: action };
-    case "take-over": case "address": case "dht": return hasNode && { do: action };
+    case "take-over": return { do: hasNode ? action : "join-again" };
+    case "address": case "dht": return hasNode && { do: action };
     case "invite": return governs && { do: action };
     // The paper with the club's key works on any machine.
     case "retire-machine": case "evict-machine": return hasNode && { do: "remove", machines: ids, vaults: [], for_good: action === "evict-machine" };

@@ -84,6 +84,20 @@ function words(/** @type {boolean} */ needsAddress) {
 }
 
 /** @returns {Screen} */
+function clusterKey() {
+  const [label, key] = field("The 24 words of the club’s key", make("textarea", { rows: 4 }));
+  return {
+    title: "Give your space again",
+    parts: [
+      text("No other machine can invite this one, so it needs the club’s key to take the lost machine’s place. The key is on your second paper, and this computer will not keep it."),
+      label,
+      make("p", { className: "quiet" }, "If the paper is not at hand, leave this empty. Later, choose “Give space” under Club."),
+    ],
+    read: () => ({ text: key.value }),
+  };
+}
+
+/** @returns {Screen} */
 function computer(/** @type {Extract<Question, { ask: "computer" }>} */ { computers, asks_which: asksWhich, replaces }) {
   /** @type {[number | null | undefined, string, string][]} */
   const options = computers.map(({ name, time_ms: ms, bytes, folders, remark }, number) =>
@@ -280,6 +294,7 @@ export function screenOf(question, send) {
     case "form": return form(question);
     case "way": return way();
     case "words": return words(question.needs_address);
+    case "cluster-key": return clusterKey();
     case "computer": return computer(question);
     case "recovery": return recovery(question, send);
     case "folders": return folders(question);

@@ -83,7 +83,7 @@ export interface Form {
 /** See `operations/ways/guide.rs`. */
 export type Question =
   | ({ ask: "form" } & Form)
-  | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" }
+  | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" } | { ask: "cluster-key" }
   | { ask: "alone" } | { ask: "harm"; consequences: string } | { ask: "dht" | "search-dht"; terms: string }
   | { ask: "earlier"; name: string }
   | { ask: "words"; needs_address: boolean }

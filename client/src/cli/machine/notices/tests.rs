@@ -43,6 +43,7 @@ fn notices() -> Vec<Notice<'static>> {
         Notice::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(away()) },
         Notice::MachineUnclear { labels: vec![label()], fate: Fate::Lost },
         Notice::NoSuccessor(MachineError::SpaceWithoutInvitation),
+        Notice::NoSuccessor(MachineError::SpaceWithoutClusterKey),
         Notice::OfferBeyondDisks(1),
         Notice::NoModes { folder: disk, has_keys: true },
         Notice::TokenLives(away()),

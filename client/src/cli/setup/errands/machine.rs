@@ -10,6 +10,7 @@ use potluck_node::control::Setting;
 use potluck_node::network::route::how_to_forward;
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::ShortToken;
+use potluck_proto::text::{has_token_prefix, phrase};
 use tokio::task::JoinSet;
 
 use super::form::{Dialogue, Form, SHEET};
@@ -125,11 +126,27 @@ pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
 }
 
 pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let form = Form::new("Give space on this computer", "Continue")
-        .say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
-        .long_field_if(true, "Paste the invitation");
-    let token = page.until(form, |answer| invitation(&answer.text))?;
-    set_up_again(page, Way::Invited(token), Wishes::default()).await
+    let vault = page.context.folder()?;
+    let profile = vault.profile()?;
+    let holds_key = vault.known_members()?.may_hold_cluster_key(&profile.vault);
+    let form = Form::new("Give space on this computer", "Continue");
+    let form = if holds_key {
+        form.say("With the club’s key, you give space and invite again. This computer will not keep the key.")
+            .say("An invitation under your own name also lets you give space. Your backups stay as they are.")
+            .long_field_if(true, "Type the 24 words of the club’s key, or paste the invitation")
+    } else {
+        form.say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
+            .long_field_if(true, "Paste the invitation")
+    };
+    let (way, cluster_key) = page.until(form, |answer| {
+        let is_key = phrase::read(&answer.text).is_ok() || (holds_key && !has_token_prefix(&answer.text, "potluck1"));
+        if !is_key {
+            return Ok((Way::Invited(invitation(&answer.text)?), None));
+        }
+        ways::cluster_key(&answer.text, profile.cluster)?;
+        Ok((Way::Unsaid, Some(answer.text.clone())))
+    })?;
+    set_up_again(page, way, Wishes { cluster_key, ..Wishes::default() }).await
 }
 
 /// The invitation in a text that the member has pasted.
@@ -143,7 +160,8 @@ pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
 /// Goes one of the ways in, without the question about the folders.
 pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
     let folders = Profile::nightly(&page.context.folder()?)?.folders()?;
-    let are_known = matches!(way, Way::Invited(_)) && !folders.is_empty() && folders.iter().all(|it| it.exists());
+    let only_adds_node = matches!(way, Way::Invited(_)) || wishes.cluster_key.is_some();
+    let are_known = only_adds_node && !folders.is_empty() && folders.iter().all(|it| it.exists());
     let wishes = Wishes { asks: true, folders: are_known.then_some(folders), ..wishes };
     Box::pin(ways::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
 }
