@@ -160,13 +160,20 @@ const stories = {
     await arrives(5);
     await says(page, "recovery", /From .*: \d+ file/);
   },
-  async another(paper) {
+  // The words come without an address, so the DHT could help.
+  async another([all, place]) {
     await way("This is another computer");
     await go();
-    await typesWords(paper);
+    await typesWords([all, ""]);
+    await screen("Search the internet", "search-dht");
+    assert(await page.getByLabel("No, I will type an address").isChecked());
+    await go();
+    await screen("Where is your club", "address");
+    await page.getByLabel("Address", { exact: true }).fill(place);
+    await go();
     await screen("Which folders", "folders");
     await go();
-    await arrives(4);
+    await arrives(6);
   },
   async found([place]) {
     await way("I start a club");

@@ -63,7 +63,7 @@ case_a_lost_computer_and_a_second_one() {
     kate_has_it_all
     house desk
     has desk Work/thesis.txt thesis
-    browses desk another "$(words cat)" "$(outside ann)"
+    POTLUCK_DHT_BOOTSTRAP=$(outside ann) browses desk another "$(words cat)" "$(outside ann)"
     has_backup desk
     backs_up kate
 }
