@@ -67,7 +67,7 @@ struct Transfer {
     read: u64,
     /// Those of them that are uploaded, or need no upload.
     done: u64,
-    /// Bytes sent at the last sample.
+    /// Bytes of shards sent at the last sample, acknowledged or not.
     sent: u64,
     /// Bytes a second.
     rate: f64,
@@ -123,7 +123,8 @@ impl Transfer {
         // The estimate may fall, but only a new pass may move the bar back.
         let done = sample.read.saturating_sub(unsent).max(self.done).min(sample.read);
         self.read = sample.read;
-        self.step(done, sample.shards.sent, time);
+        let sent = (sample.shards.sent + self.backlog.in_flight()).max(self.sent);
+        self.step(done, sent, time);
         self.hear(sample.traffic, time);
     }
 
@@ -418,6 +419,7 @@ mod tests {
             sample.traffic += 420_000;
             transfer.record(sample, TICK);
             assert!(transfer.done.abs_diff(total / 200 * u64::from(tick)) < total / 50, "{tick}: {}", transfer.done);
+            assert!(transfer.sent.abs_diff(2 * transfer.done) < 10, "{tick}: {}", transfer.sent);
             assert!(tick < 10 || transfer.left(total).unwrap().abs_diff(TICK * (200 - tick)) < FORETOLD, "{tick}");
         }
         sample.traffic += total;

@@ -51,11 +51,15 @@ impl Backlog {
         self.last = look;
     }
 
+    /// The waiting bytes that count as transmitted.
+    pub(super) fn in_flight(&self) -> u64 {
+        self.taken.min(self.last.waiting as f64 * UNACKNOWLEDGED) as u64
+    }
+
     /// The share of all packed bytes that is still to be transmitted, from 0 to 1.
     pub(super) fn unsent_share(&self) -> f64 {
         let Look { sent, waiting, .. } = self.last;
-        let unsent = waiting as f64 - self.taken.min(waiting as f64 * UNACKNOWLEDGED);
-        unsent / (sent + waiting).max(1) as f64
+        waiting.saturating_sub(self.in_flight()) as f64 / (sent + waiting).max(1) as f64
     }
 
     /// Seconds of sending left, if the link is busy. `unread` is the ratio of bytes still to read to bytes read.
