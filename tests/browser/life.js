@@ -122,6 +122,7 @@ const tasks = {
     await page.getByLabel("How much do you give").fill("1 kB");
     await go();
     await screen("setup-said", "1 kB is too little: give at least 100 MB");
+    assert.equal(await page.locator("#setup-body input:checked").count(), 0, "no other amount looks chosen");
     await page.getByLabel("How much do you give").fill("1 GB");
     await go();
     await page.getByLabel("No, I open").check();

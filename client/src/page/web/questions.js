@@ -183,6 +183,7 @@ function space(/** @type {Outlook} */ { need, is_measured: isAll, seconds: [slow
   ]);
   const [list, chosen] = choice(options.length === 0 && mayNot ? [[0, "Give nothing", ""], [usual, `Give ${size(usual)}`, ""]] : options, usual);
   list.onchange = () => (amount.value = chosen() === 0 ? "none" : size(chosen()));
+  amount.oninput = () => list.querySelectorAll("input").forEach((input) => (input.checked = input.required = false));
   const time = span(slow) === span(fast) ? span(slow) : `${span(slow)} on a slow line (10 Mbit/s), or ${span(fast)} on a fast one (40 Mbit/s)`;
   const about = `Your folders have ${isAll ? "" : "more than "}${size(need)}. The first backup takes about ${time}.`;
   return {
