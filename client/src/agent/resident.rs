@@ -142,6 +142,12 @@ struct Keeper {
 
 impl Keeper {
     fn new(vault: VaultFolder) -> Self {
+        // An earlier version has not noted its selection, and a person may edit the profile before the next run.
+        if vault.nightly_profile().exists()
+            && let Err(error) = SelectionLog::ensure_baseline(&vault, now_ms())
+        {
+            tracing::debug!(%error, "the selected folders cannot be noted");
+        }
         Self {
             vault,
             settings: None,
@@ -185,9 +191,6 @@ impl Keeper {
         };
         let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
         let is_recovering = Recovery::is_pending(&self.vault);
-        if let Err(error) = SelectionLog::ensure_baseline(&self.vault, now_ms) {
-            tracing::debug!(%error, "the selected folders cannot be noted");
-        }
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
         let next = |mut how: Circumstances| {
             how.is_recovering = is_recovering;
