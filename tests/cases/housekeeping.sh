@@ -80,6 +80,19 @@ case_a_guest_that_has_not_asked_is_thinned_out_30_days_after_the_notice() {
     has refusing 5
 }
 
+case_the_live_files_get_their_daily_snapshot_while_a_folder_is_absent() {
+    begins
+    schedules keys --thin on
+    works keys
+    mv of-keys drawer
+    potluck put -q f/a contract
+    passes 1
+    works keys || true
+    potluck rm -q contract
+    ends 0 potluck find contract
+    logs 'Took a snapshot'
+}
+
 case_a_lost_computer_is_thinned_out_and_its_promise_is_kept() {
     begins
     potluck vault recover --sheet sheet.txt --home lost --no-passphrase

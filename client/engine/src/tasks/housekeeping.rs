@@ -86,8 +86,16 @@ impl Housekeeping<'_> {
             chores.tried_ms = self.begun_ms;
             results.push(("No sample was read back", Box::pin(self.sample(chores, mended)).await));
         }
+        let keeps_house = self.keep.is_some() && self.session.may_remove().is_ok();
+        if keeps_house && self.is_due(chores.live_snapshot_ms, DAILY_MS) {
+            let taken = Box::pin(self.snapshot_live_files(chores)).await;
+            results.push(("No snapshot of the live files was taken", taken));
+        }
         // While new data may be damaged, old snapshots are worth more than their space.
-        if let Some(keep) = self.keep.filter(|_| self.session.may_remove().is_ok() && chores.damaged.is_none()) {
+        if let Some(keep) = self.keep
+            && keeps_house
+            && chores.damaged.is_none()
+        {
             let is_crowded = Box::pin(self.is_crowded(chores)).await;
             if may_thin && chores.true_ms.is_none() && self.is_due(chores.thinned_ms, DAILY_MS) {
                 let mut failure = None;

@@ -27,6 +27,8 @@ const STALLED_MS: u64 = 3 * DAY_MS;
 pub struct Chores {
     /// Thinning.
     pub thinned_ms: u64,
+    /// The last time that the live files got their daily snapshot, or needed none.
+    pub(super) live_snapshot_ms: u64,
     /// The last prune.
     pub pruned_ms: u64,
     /// The last sample that was sound.

@@ -1,13 +1,32 @@
-//! Takes a snapshot of the present files, so that their old versions outlive a prune.
+//! Takes the daily snapshot of the live files, so that their old versions outlive a prune.
+//!
+//! The live files are in the vault already, so this does not depend on the outcome of the run's backups.
 
-use super::Housekeeping;
+use super::{Chores, Housekeeping};
 use crate::session::{Choices, Draft, ListedSnapshot, State, Writer};
 use crate::tasks::TaskError;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
 
 impl Housekeeping<'_> {
+    /// Returns a sentence for the log if it has taken a snapshot.
+    pub(super) async fn snapshot_live_files(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
+        let mut has_changed = false;
+        // Most vaults hold only backups, and those need no writer here.
+        if self.session.state().await?.files > 0 {
+            let mut writer = self.session.writer().await?;
+            let state = writer.settle().await?.with_catalog();
+            let all = self.session.snapshots(&state).await?;
+            has_changed = self.keep_present_files(&mut writer, &state, &all).await?;
+            if has_changed {
+                writer.commit().await?;
+            }
+        }
+        chores.live_snapshot_ms = self.begun_ms;
+        Ok(has_changed.then(|| "Took a snapshot of the present files.".into()))
+    }
+
     /// Returns false if nothing has changed since the last such snapshot. Rotating folders are left out.
-    pub(super) async fn keep_present_files(
+    async fn keep_present_files(
         &self,
         writer: &mut Writer,
         state: &State,

@@ -22,8 +22,7 @@ struct SettledVault {
 }
 
 impl Housekeeping<'_> {
-    /// Also takes a snapshot of the present files, if they have changed. The `failure` to read another computer's
-    /// backups keeps only those.
+    /// The `failure` to read another computer's backups keeps only those.
     pub(super) async fn thin(
         &self,
         keep: Keep,
@@ -81,9 +80,6 @@ impl Housekeeping<'_> {
             gone.append(&mut thinned.gone);
         }
         chores.adoptions = adoptions;
-        if self.keep_present_files(&mut writer, state, all).await? {
-            said.push("Took a snapshot of the present files.".into());
-        }
         if !said.is_empty() {
             writer.forget(gone).await?;
             writer.commit().await?;
