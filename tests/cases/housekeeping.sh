@@ -33,7 +33,11 @@ logs() { [[ $(potluck agent log) =~ $1 ]]; }
 case_a_guest_is_thinned_out_without_taking_its_word() {
     begins
     schedules keys --thin on
-    guest second --thin on
+    guest second
+    ends 2 potluck agent set --home second --thin on
+    says 'may not delete.*--new-key'
+    # Version 0.6.0 accepted that setting.
+    sed -i 's/^thin = false/thin = true/' second/default/agent.toml
     seq 1000000 >of-second/mailbox
     works second second
     echo more >>of-second/mailbox
@@ -58,7 +62,8 @@ case_a_guest_is_thinned_out_without_taking_its_word() {
 case_a_guest_that_has_not_asked_is_thinned_out_30_days_after_the_notice() {
     begins
     schedules keys --thin on
-    guest silent
+    guest silent --thin off
+    potluck agent set --home silent --thin elsewhere
     guest refusing --thin off
     for _ in 1 2 3 4 5; do works silent refusing; done
     for days in 0 3 40; do

@@ -335,10 +335,14 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
             Some(time) => format!("{folders}, every night at {time}"),
         },
     );
-    let old = match (thin, has_passphrase) {
-        (true, false) => "are thinned out ('potluck agent set')",
-        (false, false) => "all stay, until 'potluck agent set --thin on' or a notice",
-        (_, true) => "all stay, as the night's key may not delete",
+    let old = if has_passphrase {
+        "all stay, as the night's key may not delete"
+    } else if !vault.prunes_unasked()? {
+        "all stay until another of your computers gives notice, as this one's key may not delete"
+    } else if thin {
+        "are thinned out ('potluck agent set')"
+    } else {
+        "all stay, until 'potluck agent set --thin on' or a notice"
     };
     table.fact("old backups", old);
     about.and_then(page).into_iter().for_each(|page| table.fact("node's page", page));

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use potluck_engine::agent::{AgentFile, Journal, Settings, Told};
+use potluck_engine::message::Message;
 use potluck_engine::nightly::{Profile, unattended};
 use potluck_proto::os::Termination;
 use potluck_proto::transport::dht::BOOTSTRAP_VARIABLE;
@@ -68,6 +69,27 @@ pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Re
     }
     settings.enabled = false;
     settings.write(old).map_err(step(FAILED))
+}
+
+/// Fails unless the agent may delete backups on this computer, which retention requires.
+pub(crate) fn require_right_to_thin(vault: &VaultFolder) -> Result<(), MachineError> {
+    if vault.prunes_unasked()? {
+        return Ok(());
+    }
+    Err(MachineError::Refused(if vault.needs_passphrase()? == Some(true) {
+        Message::new(
+            "This computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed.",
+            "this computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed. Run \
+             'potluck vault lock' and remove the passphrase first, or switch thinning on at another computer",
+        )
+    } else {
+        Message::new(
+            "This computer cannot thin out backups, because its key may not delete. Nothing was changed.",
+            "this computer cannot thin out backups, because its key may not delete. Nothing was changed. Give it a \
+             key that may with 'potluck join --new-key' and your 24 words. Or leave it to another of your computers \
+             with '--thin elsewhere'",
+        )
+    }))
 }
 
 /// Fails while a timer of an earlier version makes a vault's nightly backup.

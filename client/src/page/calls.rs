@@ -11,7 +11,6 @@ use axum::response::{IntoResponse, Response};
 use potluck_engine::agent::{Settings, masked};
 use potluck_engine::health::Dismissals;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::unattended;
 use potluck_engine::tasks::storage::room_use;
 use potluck_proto::cert::Rights;
 use potluck_proto::notice::Targets;
@@ -22,7 +21,7 @@ use zeroize::Zeroizing;
 use super::visit::{Item, Key, Ticket, Visit};
 use super::{browse, folders, guiding, putting, storage, thumbnail};
 use crate::explain;
-use crate::machine::agent::{entrust, refuse_timer, settings};
+use crate::machine::agent::{entrust, refuse_timer, require_right_to_thin, settings};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::Report;
 use crate::machine::{copies, now_ms};
@@ -216,7 +215,7 @@ fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
     settings.notify.smtp = masked(&settings.notify.smtp);
     let why = selection.as_ref().err().map(explain::failure);
     Ok(
-        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": unattended(vault)? == *vault }),
+        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }),
     )
 }
 
@@ -244,6 +243,9 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
     }
     ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));
     potluck_notify::check(&new.notify).map_err(|why| Message::plain(format!("notices cannot go by {why}")))?;
+    if new.thin && !old.thin {
+        require_right_to_thin(vault)?;
+    }
     refuse_timer(vault)?;
     selection.map(|selection| selection.write(vault)).transpose()?;
     Ok(entrust(vault, &new, now_ms())?)

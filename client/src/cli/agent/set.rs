@@ -16,11 +16,31 @@ use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
 use crate::dates::time_of_day;
-use crate::machine::agent::{entrust, refuse_timer, settings};
+use crate::machine::agent::{entrust, refuse_timer, require_right_to_thin, settings};
 use crate::session::home::expanded;
 use crate::session::{Choices, VaultFolder};
 use crate::tasks::housekeeping::Keep;
 use crate::{ExitCode, human};
+
+/// Which computer applies the retention policy to this computer's backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Thinning {
+    On,
+    Off,
+    Elsewhere,
+}
+
+impl Thinning {
+    /// Accepts the same spellings of on and off as the other switches.
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        match text.to_lowercase().as_str() {
+            "on" | "yes" | "y" | "true" | "t" | "1" => Ok(Self::On),
+            "off" | "no" | "n" | "false" | "f" | "0" => Ok(Self::Off),
+            "elsewhere" => Ok(Self::Elsewhere),
+            _ => Err("write on, off or elsewhere"),
+        }
+    }
+}
 
 #[derive(Debug, Args)]
 #[command(
@@ -39,9 +59,9 @@ pub(super) struct Set {
     /// Work on a metered line too: on or off
     #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     metered: Option<bool>,
-    /// Thin out old backups and free their space: on or off
-    #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
-    thin: Option<bool>,
+    /// Thin out old backups and free their space: on, off, or elsewhere (another of your computers does, after a notice)
+    #[arg(long, value_name = "SWITCH", value_parser = Thinning::parse)]
+    thin: Option<Thinning>,
     /// Keep a backup of each of so many days
     #[arg(long, value_name = "N")]
     keep_daily: Option<u16>,
@@ -95,7 +115,10 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     let (old, mut new) = (settings(&vault)?, settings(&vault)?);
     (new.every, new.time) = (args.every.unwrap_or(old.every), args.time.unwrap_or(old.time));
     (new.hours, new.metered) = (args.hours.unwrap_or(old.hours), args.metered.unwrap_or(old.metered));
-    new.thin = args.thin.unwrap_or(old.thin);
+    if args.thin == Some(Thinning::On) {
+        require_right_to_thin(&vault)?;
+    }
+    new.thin = args.thin.map_or(old.thin, |thin| thin == Thinning::On);
     let Keep { days, weeks, months, years, .. } = &mut new.keep;
     for (count, given) in
         [(days, args.keep_daily), (weeks, args.keep_weekly), (months, args.keep_monthly), (years, args.keep_yearly)]
@@ -117,7 +140,7 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     }
     // Thinning that is off by default can be refused too.
     if let Some(thin) = args.thin {
-        Choices::change(&vault, |choices| choices.keeps_all = !thin)?;
+        Choices::change(&vault, |choices| choices.keeps_all = thin == Thinning::Off)?;
     }
     if screen.json {
         let mut object = json!(new);
@@ -130,11 +153,12 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     table.fact("metered line", if new.metered { "is used" } else { "is not used" });
     let years = if years >= Keep::default().years { "every year".into() } else { human::count(years.into(), "year") };
     let rule = format!("a backup of {days} days, {weeks} weeks, {months} months and {years}");
+    let otherwise = if vault.prunes_unasked()? { "With --thin on" } else { "If another computer thins, at least" };
     table.fact(
         "keeps",
         match new.thin {
-            false if Choices::of(&vault).keeps_all => format!("everything. With --thin on: {rule}"),
-            false => format!("everything, unless another of your computers gives notice. With --thin on: {rule}"),
+            false if Choices::of(&vault).keeps_all => format!("everything. {otherwise}: {rule}"),
+            false => format!("everything, unless another of your computers gives notice. {otherwise}: {rule}"),
             true if vault.needs_passphrase()? == Some(true) => {
                 "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
             }
