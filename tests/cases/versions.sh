@@ -64,6 +64,33 @@ case_rot_is_found_under_any_name_and_stays_known() {
     ends 1 grep altered keys/default/choices.json
 }
 
+case_rot_is_not_stored_after_a_rename_or_a_chmod() {
+    local offset path
+    needs root mounts mkfs.ext4
+    vault
+    plugs old disk
+    mkdir disk/{Unsorted,Family,Sound}
+    { head -c 50k /dev/urandom && printf WEAK-SECTOR && head -c 50k /dev/urandom; } >sound
+    tee disk/{Unsorted/a,Family/b,Family/c,Family/d}.jpg <sound >/dev/null
+    for path in {1..100}; do echo "$path" >"disk/Sound/$path"; done
+    touch -d 2015-06-01 disk/*/*
+    potluck backup disk
+    umount disk
+    for offset in $(grep -abo WEAK-SECTOR old.image | cut -d: -f1); do
+        printf ROT | dd of=old.image bs=1 conv=notrunc seek="$offset"
+    done
+    plugs old disk
+    mv disk/{Unsorted,Wedding}
+    mv disk/Family/{b,renamed}.jpg
+    chmod 600 disk/Family/c.jpg
+    mv disk/{Sound,Moved}
+    ends 3 potluck backup disk --json
+    says '"bytes_read":0,.*"not_read":3'
+    ends 3 potluck backup disk --reread
+    for path in Wedding/a Family/{renamed,c,d}; do stored "disk/$path.jpg" | cmp - sound; done
+    same "$(stored disk/Moved/77)" 77
+}
+
 case_another_disk_counts_as_absent_until_it_is_confirmed() {
     needs root mounts mkfs.ext4
     vault

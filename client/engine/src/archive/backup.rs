@@ -8,6 +8,7 @@ mod frozen;
 pub(crate) mod hosts;
 mod links;
 mod lock;
+mod moves;
 mod parent;
 mod pass;
 mod recheck;

@@ -139,7 +139,12 @@ impl SequenceLife {
     fn rot(&mut self) -> anyhow::Result<bool> {
         let Some((path, version)) = self.kept_files()?.into_iter().choose(&mut self.rng) else { return Ok(false) };
         tracing::info!(?path, "rots");
-        version.rotten().write(&self.home().join(path))?;
+        let place = self.home().join(path);
+        version.rotten().write(&place)?;
+        if version.number.is_multiple_of(2) {
+            let name = format!("file-renamed-{}", self.new_version().number);
+            fs::rename(&place, place.with_file_name(name).with_extension(place.extension().unwrap_or_default()))?;
+        }
         Ok(true)
     }
 

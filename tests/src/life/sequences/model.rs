@@ -61,6 +61,8 @@ pub(super) struct VaultModel {
     /// The sound versions whose bytes each place is sure to have.
     in_club: BTreeSet<u64>,
     in_copy: BTreeSet<u64>,
+    /// The versions that a backup has already met in their rotten form.
+    met_rotten: BTreeSet<u64>,
     pub(super) has_had_loss: bool,
     pub(super) has_undone_erasure: bool,
 }
@@ -79,10 +81,18 @@ impl VaultModel {
         self.last(host).map(ModelBackup::tree).unwrap_or_default()
     }
 
-    /// Neither rot nor an absent disk takes a file from the next backup.
+    /// Neither rot nor an absent disk takes a file from the next backup, even if the rotten file has moved.
     pub(super) fn back_up(&mut self, host: &str, time_ms: u64, mut files: FileTree, has_disk: bool) {
         self.in_club.extend(files.values().filter(|it| !it.is_rotten).map(|it| it.number));
-        for (path, version) in self.latest_tree(host) {
+        let latest = self.latest_tree(host);
+        for file in files.values_mut().filter(|file| file.is_rotten) {
+            let sound = FileVersion::sound(file.number);
+            // After a loss in the cluster, nothing may be left to compare it with.
+            if self.met_rotten.insert(file.number) && !self.has_had_loss && latest.values().any(|it| *it == sound) {
+                *file = sound;
+            }
+        }
+        for (path, version) in latest {
             if files.get(&path) == Some(&version.rotten()) || (!has_disk && path.starts_with(DISK)) {
                 files.insert(path, version);
             }

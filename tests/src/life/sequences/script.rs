@@ -19,7 +19,7 @@ pub enum SequenceEvent {
     Edit,
     /// A file moves to another folder.
     Move,
-    /// A bit flips, and the file keeps its size and time.
+    /// A bit flips, and the file keeps its size and time. At times it is also renamed.
     Rot,
     /// The disk goes, gives way to a blank or a borrowed one, or returns.
     Disk,

@@ -2,9 +2,13 @@
 //!
 //! Some programs keep a file's time, some disks have no change time, and disks rot. Each day a scheduled backup reads a
 //! slice of its unchanged files, and goes on there the next day. It hashes them, and downloads only what differs.
+//!
+//! Every backup, scheduled or not, also compares such a file before it would store it again: after a change of its
+//! metadata, after a move, and with `--reread`.
 
 mod damage;
 mod evidence;
+mod moved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -12,6 +16,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -25,7 +30,7 @@ use crate::disks::DiskKind;
 use crate::known_paths::is_precious;
 use crate::os::metadata::{lstat, renumbers, traces_writes};
 use crate::os::{BAD_SECTOR, FileIdentity, FileMetadata, simulated};
-use crate::session::{Reader, StateFile, is_loss};
+use crate::session::{Reader, SessionError, StateFile, is_loss};
 use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::chunker::CHUNK_MAX;
 use crate::vault::content::{Piece, Pieces};
@@ -137,6 +142,34 @@ enum Compared {
     BadSector(u64),
 }
 
+/// The stored bytes of a chunk that differs, with a window of bytes on either side.
+struct StoredChunk {
+    /// The chunk's offset in the file.
+    offset: u64,
+    bytes: Bytes,
+    /// The chunk's offset in `bytes`.
+    start: usize,
+}
+
+impl StoredChunk {
+    async fn read(reader: &Reader, entry: &Entry, offset: u64, len: usize) -> Result<Self, SessionError> {
+        let from = offset.saturating_sub(WINDOW as u64);
+        let start = (offset - from) as usize;
+        let bytes = reader.open(entry.clone()).read_at(from, start + len + WINDOW).await?;
+        Ok(Self { offset, bytes, start })
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.bytes.get(self.start..).unwrap_or_default()
+    }
+
+    /// Whether the first difference lies where no tag editor writes.
+    fn looks_like_damage(&self, local: &[u8]) -> bool {
+        let Some(at) = self.chunk().iter().zip(local).position(|(old, new)| old != new) else { return false };
+        self.offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&self.bytes, self.start + at)
+    }
+}
+
 pub(super) struct Rechecks<'a> {
     backup: &'a Backup<'a>,
     saved: RecheckRecord,
@@ -205,11 +238,14 @@ impl<'a> Rechecks<'a> {
         if let Some(offset) = self.damaged_offset(&name, old) {
             return Box::pin(self.examine_damaged(parent, found, old, offset)).await;
         }
-        let is_watched = self.backup.setup.is_some() || suspect.is_some();
-        if self.backup.options.reread || !is_watched || !looks_same(old, found) {
+        if !looks_same(old, found) {
             return Finding::Nothing;
         }
-        let is_untouched = if_unchanged(old, found).is_some();
+        let is_untouched = self.is_skipped_as_unchanged(found, old);
+        // Only a scheduled backup spends time on the files that it would otherwise not open.
+        if is_untouched && self.backup.setup.is_none() && suspect.is_none() {
+            return Finding::Nothing;
+        }
         let compared = match suspect {
             Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
             _ if is_untouched && self.had_rested(old) => self.compare_if_due(parent, found, old).await,
@@ -244,6 +280,11 @@ impl<'a> Rechecks<'a> {
             Some(Compared::Differs { .. }) => Finding::Altered,
             _ => Finding::Nothing,
         }
+    }
+
+    /// Whether the backup keeps the `old` entry unless a comparison finds a difference.
+    fn is_skipped_as_unchanged(&self, found: &Found, old: &Entry) -> bool {
+        !self.backup.options.reread && if_unchanged(old, found).is_some()
     }
 
     fn had_rested(&self, old: &Entry) -> bool {
@@ -281,24 +322,20 @@ impl<'a> Rechecks<'a> {
 
     /// Judges the first chunk that differs.
     async fn judge(&self, parent: &Reader, found: &Found, old: &Entry, offset: u64, local: &[u8]) -> Finding {
-        let start = offset.saturating_sub(WINDOW as u64);
-        let before = (offset - start) as usize;
-        let looks_like_damage = match parent.open(old.clone()).read_at(start, before + local.len() + WINDOW).await {
-            Ok(stored) => {
-                let first = stored.iter().skip(before).zip(local).position(|(old, new)| old != new);
-                first
-                    .is_some_and(|at| offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&stored, before + at))
-            }
+        match StoredChunk::read(parent, old, offset, local.len()).await {
+            Ok(stored) => Self::weigh_difference(self.write_trace(found, old), found, old, &stored, local),
             // The stored chunk may only be on machines that sleep. The file stays a suspect.
-            Err(error) if !is_loss(&error) && if_unchanged(old, found).is_some() => return Finding::Nothing,
-            Err(_) => return Finding::Altered,
-        };
-        let trace = self.write_trace(found, old);
+            Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(found, old) => Finding::Nothing,
+            Err(_) => Finding::Altered,
+        }
+    }
+
+    fn weigh_difference(trace: WriteTrace, found: &Found, old: &Entry, stored: &StoredChunk, local: &[u8]) -> Finding {
         // The stored bytes are in doubt themselves, and the member may have put the sound ones back.
         if trace != WriteTrace::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
             return Finding::Altered;
         }
-        weigh(trace, looks_like_damage, &found.key)
+        weigh(trace, stored.looks_like_damage(local), &found.key)
     }
 
     fn round(&mut self, is_likely: bool) -> &mut Round {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::moves::MoveSource;
 use super::parent::{is_alike, was_mounted};
 use super::stat::if_unchanged;
 use crate::archive::walk::{Found, key_of};
@@ -18,12 +19,14 @@ use crate::vault::tree::Root;
 /// Most snapshots in which a file is looked up.
 const MOST: usize = 8;
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Related {
     /// Newest first.
     others: Vec<Other>,
     /// This machine's last complete snapshot, whatever its paths. A disk may have had another mount point then.
     last: Option<Reader>,
+    /// The parent, and that last snapshot if it is another.
+    move_sources: Vec<MoveSource>,
 }
 
 #[derive(Clone)]
@@ -70,7 +73,10 @@ impl Related {
         });
         let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_machine(header) && !it.is_of_present_files();
         let last = kept.iter().rfind(|kept| session.trusts(kept) && is_own_backup(&kept.snapshot));
+        let searched = [parent].into_iter().chain(last.map(|last| &last.snapshot).filter(|last| *last != parent));
+        let source = |it: &Snapshot| MoveSource::new(other(it).reader, it.made_ms(now_ms).saturating_add(it.took_ms));
         Self {
+            move_sources: searched.filter(|snapshot| snapshot.files.is_some()).map(source).collect(),
             others: related.take(MOST).map(other).chain(inherited).collect(),
             last: last.map(|last| other(&last.snapshot).reader),
         }
@@ -78,6 +84,16 @@ impl Related {
 
     pub(super) fn last(&self) -> Option<&Reader> {
         self.last.as_ref()
+    }
+
+    /// The entry that a file had before it was moved, if its metadata fits one, with the reader of that snapshot.
+    pub(super) async fn before_move(&mut self, found: &Found, now_ms: u64) -> Option<(Reader, Entry)> {
+        for source in &mut self.move_sources {
+            if let Some(entry) = source.former_entry(found, now_ms).await {
+                return Some((source.reader.clone(), entry));
+            }
+        }
+        None
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = Root> {

@@ -1,6 +1,7 @@
 //! Tells from a file's metadata whether it has changed.
 
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use crate::archive::walk::Found;
 use crate::os::metadata::{Stat, kind, lstat, renumbers};
@@ -26,6 +27,14 @@ pub(super) fn stamp(metadata: &Stat) -> (i64, u64) {
         true => (0, 0),
         false => (metadata.ctime_ns(), metadata.ino()),
     }
+}
+
+/// When a file was created, in nanoseconds since 1970, if its file system records that.
+pub(super) fn birth_ns(metadata: &Stat) -> Option<i64> {
+    if simulated::is_on() {
+        return None;
+    }
+    metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
 }
 
 /// The attributes of `old`, if the file's metadata shows no change since.

@@ -152,10 +152,12 @@ impl LastVersions<'_> {
         let (older, newer) = (self.reader(kept), self.reader(next));
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
-            let (Some(old), Some(new)) = (&difference.left, &difference.right) else { continue };
+            let Some(new) = &difference.right else { continue };
+            // An altered file that has also moved has its sound version under another key.
+            let old = difference.left.as_ref();
             let altered_ns = |entry: &Entry| Provenance::of(entry).altered_ns;
-            let is_restless = (Attributes::doubt(old), Attributes::doubt(new)) == (None, Some(true));
-            let is_altered = altered_ns(new).is_some() && altered_ns(new) != altered_ns(old);
+            let is_restless = old.map(Attributes::doubt) == Some(None) && Attributes::doubt(new) == Some(true);
+            let is_altered = altered_ns(new).is_some() && altered_ns(new) != old.and_then(altered_ns);
             if (is_restless || is_altered)
                 && let Some(last) = self.last_version(&difference.key, later).await?
                 && ((is_restless && Attributes::doubt(&last).is_some()) || (is_altered && altered_ns(&last).is_some()))

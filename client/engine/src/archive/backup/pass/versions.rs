@@ -22,6 +22,12 @@ pub(super) enum ContentSource {
     SoundVersion,
 }
 
+/// A file's entry under its former path, and how its bytes compare with that.
+struct MovedFile {
+    stored: Entry,
+    finding: Finding,
+}
+
 impl Pass<'_> {
     /// `old` is the file's entry in the `parent`. This also fills the file's provenance in.
     pub(super) async fn examine(
@@ -39,6 +45,16 @@ impl Pass<'_> {
             _ => Box::pin(self.version_elsewhere(parent, found, old.is_some())).await,
         };
         let last = other.as_ref().map(|(reader, entry)| (reader, entry)).or(old.map(|old| (parent, old)));
+        let mut moved = None;
+        if last.is_none_or(|(_, stored)| !looks_same(stored, found)) {
+            moved = Box::pin(self.follow_move(found)).await;
+        }
+        if let Some(MovedFile { stored, finding }) = moved {
+            if finding == Finding::Altered && self.remark(GapKind::Altered, &found.path) {
+                found.provenance.altered_ns = Some(found.metadata.mtime_ns());
+            }
+            return self.content_source(found, finding, &stored, Some(stored.clone()));
+        }
         let Some((reader, stored)) = last else { return ContentSource::Undecided };
         let finding = if looks_same(stored, found) && writer.has_lost(stored).await {
             Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
@@ -51,15 +67,33 @@ impl Pass<'_> {
         };
         let altered_ns = found.provenance.altered_ns.or(altered_ns);
         found.provenance.altered_ns = altered_ns.filter(|_| self.remark(GapKind::Altered, &found.path));
+        self.content_source(found, finding, stored, other.as_ref().map(|(_, entry)| entry.clone()))
+    }
+
+    /// `stand_in` is the `stored` version, unless the draft has that at the file's path already.
+    fn content_source(
+        &mut self,
+        found: &Found,
+        finding: Finding,
+        stored: &Entry,
+        stand_in: Option<Entry>,
+    ) -> ContentSource {
         match finding {
-            Finding::Nothing => ContentSource::Undecided,
-            Finding::Same => ContentSource::Stored(stored.clone()),
+            Finding::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
+            Finding::Nothing | Finding::Same => ContentSource::Undecided,
             Finding::Damaged if self.keeps_sound_version(found) => {
-                self.steps.extend(other.map(|(_, entry)| Step::Done(found.key.clone().into(), Some(entry))));
+                self.steps.extend(stand_in.map(|entry| Step::Done(found.key.clone().into(), Some(entry))));
                 ContentSource::SoundVersion
             }
             Finding::Damaged | Finding::Altered | Finding::Edited => ContentSource::Disk,
         }
+    }
+
+    /// Compares a file with the version that an earlier backup has under another path.
+    async fn follow_move(&mut self, found: &Found) -> Option<MovedFile> {
+        let (reader, stored) = self.related.before_move(found, self.backup.session.now_ms()).await?;
+        let finding = self.rechecks.examine_moved(&reader, found, &stored).await?;
+        Some(MovedFile { stored, finding })
     }
 
     /// A file's version in a backup of another list of folders, or the sound version of a damaged file that has moved.

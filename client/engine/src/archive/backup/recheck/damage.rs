@@ -61,7 +61,7 @@ impl Rechecks<'_> {
         }
         if matches!(compared, Some(Compared::SameUntil(end)) if end == sound.size) {
             self.record.damaged.remove(&*String::from_utf8_lossy(&found.key));
-            return if self.backup.options.reread { Finding::Nothing } else { Finding::Same };
+            return Finding::Same;
         }
         compared.iter().for_each(|compared| self.note_damage(found, sound, compared));
         if sound.mtime_ns == found.metadata.mtime_ns() { Finding::Damaged } else { Finding::Altered }

@@ -18,7 +18,7 @@ const VARIED: usize = 130;
 pub(super) enum WriteTrace {
     /// The change time is as before, on a file system on which each write sets it.
     RuledOut,
-    /// The file system would not show it, or a new mode or owner explains the new change time.
+    /// The file system would not show it, or a new mode, owner or name explains the new change time.
     Unknown,
     /// The change time is new, or the file was still being written when it was stored.
     Likely,
@@ -43,6 +43,12 @@ pub(super) fn is_amid_compressed_data(bytes: &[u8], at: usize) -> bool {
     sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= VARIED)
 }
 
+/// Whether the `local` bytes may be a damaged copy of the `stored` ones. A lost sector reads as zeros.
+pub(super) fn is_mostly_same(stored: &[u8], local: &[u8]) -> bool {
+    let foreign = stored.iter().zip(local).filter(|(old, new)| old != new && **new != 0).count();
+    2 * foreign <= local.len()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -57,6 +63,13 @@ mod tests {
             }
         }
         assert_eq!(weigh(WriteTrace::Unknown, true, b"safe.hc"), Finding::Altered, "a container must not freeze");
+    }
+
+    #[test]
+    fn a_flipped_bit_or_a_lost_sector_makes_no_other_file() {
+        assert!(is_mostly_same(b"wedding", b"weddinf"));
+        assert!(is_mostly_same(b"wedding", &[0; 7]));
+        assert!(!is_mostly_same(b"wedding", b"holiday"));
     }
 
     #[test]

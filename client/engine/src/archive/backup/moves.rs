@@ -1,0 +1,138 @@
+//! Finds the stored version of a file that has been renamed or moved, by its inode, size and modification time.
+//!
+//! The index is built by one scan of a snapshot's tree, and only when the backup meets an old file at a new path. It
+//! holds no paths: a file costs 8 bytes, which name the run of entries in which to look for it.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use bytes::Bytes;
+
+use super::stat::{birth_ns, stamp};
+use crate::archive::walk::Found;
+use crate::os::{FileMetadata, simulated};
+use crate::session::{Reader, SessionError};
+use crate::vault::attributes::Attributes;
+use crate::vault::entry::{Entry, Kind};
+
+/// Most files of one snapshot that are indexed, in about 45 MB. Later ones count as new files after a move.
+const FILES_LIMIT: usize = 4 << 20;
+
+/// The number of files in a run. A lookup scans one run.
+const RUN_LEN: usize = 32;
+
+/// What a rename leaves as it is.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct MoveKey {
+    inode: u64,
+    size: u64,
+    mtime_ns: i64,
+}
+
+impl MoveKey {
+    fn of_entry(entry: &Entry) -> Option<Self> {
+        if entry.kind != Kind::File || entry.size == 0 || Attributes::doubt(entry).is_some() {
+            return None;
+        }
+        Some(Self { inode: Attributes::of(entry).ok()?.inode, size: entry.size, mtime_ns: entry.mtime_ns })
+    }
+
+    fn of_file(found: &Found) -> Option<Self> {
+        let (_, inode) = stamp(&found.metadata);
+        // A simulation has no inodes, and goes by the size and the time alone.
+        let has_inode = inode != 0 || simulated::is_on();
+        (has_inode && found.size() > 0).then(|| Self { inode, size: found.size(), mtime_ns: found.metadata.mtime_ns() })
+    }
+
+    fn short_hash(self) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        self.hash(&mut hasher);
+        hasher.finish() as u32
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct IndexedFile {
+    hash: u32,
+    run: u32,
+}
+
+/// The files of one snapshot.
+#[derive(Default)]
+struct MoveIndex {
+    /// Sorted.
+    files: Vec<IndexedFile>,
+    /// The key of each run's first file.
+    run_starts: Vec<Bytes>,
+}
+
+impl MoveIndex {
+    /// Ends at the first part of the tree that cannot be read.
+    async fn build(reader: &Reader) -> Self {
+        let mut index = Self::default();
+        let mut scan = reader.scan(Bytes::new());
+        while index.files.len() < FILES_LIMIT
+            && let Ok(Some((key, entry))) = scan.next().await
+        {
+            tokio::task::consume_budget().await;
+            let Some(move_key) = MoveKey::of_entry(&entry) else { continue };
+            if index.files.len().is_multiple_of(RUN_LEN) {
+                // The key may share its buffer with a whole node of the tree.
+                index.run_starts.push(Bytes::copy_from_slice(&key));
+            }
+            index.files.push(IndexedFile { hash: move_key.short_hash(), run: (index.files.len() / RUN_LEN) as u32 });
+        }
+        index.files.sort_unstable();
+        index
+    }
+
+    async fn find(&self, reader: &Reader, wanted: MoveKey) -> Result<Option<Entry>, SessionError> {
+        let hash = wanted.short_hash();
+        let first = self.files.partition_point(|file| file.hash < hash);
+        for file in self.files[first..].iter().take_while(|file| file.hash == hash) {
+            let run = file.run as usize;
+            let end = self.run_starts.get(run + 1);
+            let mut scan = reader.scan(Bytes::new());
+            scan.seek(self.run_starts[run].clone());
+            while let Some((key, entry)) = scan.next().await?
+                && Some(&key) != end
+            {
+                if entry.mtime_ns == wanted.mtime_ns && MoveKey::of_entry(&entry) == Some(wanted) {
+                    return Ok(Some(entry));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// A snapshot in which a moved file may have its former path.
+pub(super) struct MoveSource {
+    pub(super) reader: Reader,
+    /// When that backup ended, in milliseconds since 1970.
+    ended_ms: u64,
+    index: Option<MoveIndex>,
+}
+
+impl MoveSource {
+    pub(super) fn new(reader: Reader, ended_ms: u64) -> Self {
+        Self { reader, ended_ms, index: None }
+    }
+
+    /// The entry that this file had under another path. Only its bytes can confirm that.
+    pub(super) async fn former_entry(&mut self, found: &Found, now_ms: u64) -> Option<Entry> {
+        let wanted = MoveKey::of_file(found)?;
+        let born_ns = birth_ns(&found.metadata);
+        // The snapshot cannot have a file that was created or written later, so a usual backup builds no index.
+        let is_later = |ns: i64| u64::try_from(ns / 1_000_000).is_ok_and(|ms| self.ended_ms < ms && ms <= now_ms);
+        if is_later(wanted.mtime_ns) || born_ns.is_some_and(is_later) {
+            return None;
+        }
+        if self.index.is_none() {
+            self.index = Some(MoveIndex::build(&self.reader).await);
+        }
+        let entry = self.index.as_ref()?.find(&self.reader, wanted).await.ok()??;
+        // File systems give the inode of a deleted file to the next new one.
+        let ctime_ns = Attributes::of(&entry).ok()?.ctime_ns;
+        born_ns.is_none_or(|born_ns| born_ns <= ctime_ns).then_some(entry)
+    }
+}
