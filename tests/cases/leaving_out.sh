@@ -30,11 +30,24 @@ case_the_vaults_own_secrets_are_stored_only_if_named() {
     potluck dump latest "$here/f/copy" | cmp - sheet.txt
     potluck backup f
     same "$(stored f)" 'a|other.txt'
+    ends 0 potluck gaps
+
+    # A file with other text is a gap. Its last version stays, unless that has the words too.
+    cp f/a notes
     cat sheet.txt >>f/a
-    ends 0 potluck backup f f/cluster.key
+    ends 3 potluck backup f f/cluster.key
+    says 'f/a holds'
+    never_says 'f/a holds .* Earlier snapshots'
+    same "$(stored f)" 'a|cluster.key|other.txt'
+    ends 3 potluck backup f
+    same "$(stored f)" 'a|other.txt'
+    potluck dump latest "$here/f/a" | cmp - notes
+    ends 3 potluck gaps
+    says 'f/a: 1 file .* 24 words .* an earlier version stands in'
+    potluck backup f f/a
+    potluck gaps --accept f/a
+    ends 0 potluck backup f
     says 'f/a holds .* Earlier snapshots have this file'
-    same "$(stored f)" 'cluster.key|other.txt'
-    potluck backup f
     same "$(stored f)" other.txt
 }
 

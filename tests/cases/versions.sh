@@ -130,20 +130,27 @@ case_a_built_in_name_counts_only_where_it_belongs_and_a_tagged_project_is_told()
     for folder in "${own[@]}" thesis .cache; do install -D f/a "f/$folder/text"; done
     keeps f
     night
-    mkdir f/build
-    tee f/{thesis,build}/CACHEDIR.TAG <<<'Signature: 8a477f597d28d172789f06886806bc55'
+    mkdir -p f/{build,album,project/.git}
+    touch f/album/1.jpg f/project/main.py
+    tee f/{thesis,build,album,project}/CACHEDIR.TAG <<<'Signature: 8a477f597d28d172789f06886806bc55'
+    potluck backup f --exclude-caches
     night
     night
-    for folder in "${own[@]}"; do stored "f/$folder/text"; done
+    for folder in "${own[@]}" thesis; do stored "f/$folder/text"; done
     has_problem cache
-    ends 0 potluck gaps
-    says 'f/thesis: 1 folder that a program'
+    ends 3 potluck gaps
+    says 'f/thesis: 1 folder .*as a cache; an earlier version stands in'
+    says 'f/project: 1 folder that a program'
+    says 'f/album: 1 folder that a program'
     never_says 'f/build: '
     says 'caches: .*f/build'
     says 'caches: .*f/.cache'
-    potluck gaps --keep f/thesis
+    potluck gaps --keep f/project --keep f/album
+    potluck gaps --accept f/thesis
     night
-    stored f/thesis/text
+    stored f/project/main.py
+    ends 3 stored f/thesis/text
+    ends 0 potluck gaps
     ends 1 has_problem cache
 }
 

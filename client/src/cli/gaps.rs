@@ -34,7 +34,7 @@ pub(super) struct Gaps {
     /// Accept the gaps at or below this path. Backups still try to store those files
     #[arg(long, value_name = "PATH")]
     accept: Vec<PathBuf>,
-    /// Add this left-out folder, the target of this link, or those of the links in this folder, to the nightly backup
+    /// Add this left-out path, the target of this link, or those of the links in this folder, to the nightly backup
     #[arg(long, value_name = "PATH")]
     keep: Vec<PathBuf>,
     /// A program rotates its own backups in this folder of the vault: no daily snapshots of it, and no alarm
@@ -172,7 +172,13 @@ fn remedy(kind: GapKind) -> &'static str {
              'potluck gaps --accept PATH' lets the earlier version be thinned out"
         }
         GapKind::Erased => "back up again, or leave that path out here too. 'potluck undelete' undoes the erasure",
-        GapKind::Cache => "'potluck gaps --keep PATH' backs it up, and '--accept PATH' ends this note",
+        GapKind::Cache | GapKind::Excluded => {
+            "'potluck gaps --keep PATH' backs it up, and '--accept PATH' leaves it out"
+        }
+        GapKind::Secret => {
+            "take the words or the key out of the file, and back up again. No backup may have them, as every device of \
+             the vault could read them there"
+        }
         GapKind::Attributes => "--exclude-xattr NAME leaves an attribute out on purpose",
         GapKind::Unreadable => "let your user read it, and back up again",
         GapKind::Unrecovered => "'potluck recover' tries again, and says what is in the way",

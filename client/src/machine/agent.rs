@@ -80,7 +80,7 @@ pub(crate) fn require_right_to_thin(vault: &VaultFolder) -> Result<(), MachineEr
         Message::new(
             "This computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed.",
             "this computer cannot thin out backups, because deleting needs your passphrase. Nothing was changed. Run \
-             'potluck vault lock' and remove the passphrase first, or switch thinning on at another computer",
+             'potluck vault lock', which gives it a key without one, or switch thinning on at another computer",
         )
     } else {
         Message::new(

@@ -214,9 +214,7 @@ fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
     let (mut settings, selection) = (settings(vault)?, Selection::read(vault));
     settings.notify.smtp = masked(&settings.notify.smtp);
     let why = selection.as_ref().err().map(explain::failure);
-    Ok(
-        json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }),
-    )
+    Ok(json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }))
 }
 
 /// A member who switches the desktop's notices on would count on them.

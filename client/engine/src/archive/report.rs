@@ -78,7 +78,8 @@ pub enum Event<'a> {
     Placeholders(u64),
     /// The backup skipped a node's store, or the blocks of a copy, in this folder.
     NodeStore(&'a Path),
-    /// The backup skipped the file at `path`, as it holds a `secret`. It `was_stored` if the parent has the path.
+    /// The backup skipped the file at `path`, as it holds a `secret`. It `was_stored` if the parent's version of the
+    /// file holds one too.
     Secret { path: &'a Path, secret: Secret, was_stored: bool },
     /// The backup has tried its patterns on all paths, with this result.
     Patterns(PatternWarnings<'a>),

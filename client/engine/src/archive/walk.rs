@@ -37,6 +37,8 @@ pub struct Found {
     pub(super) named: bool,
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
+    /// It is a folder whose contents are left out for its `CACHEDIR.TAG`.
+    pub(super) is_tagged: bool,
     pub(super) origin: Option<Origin>,
     /// The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
@@ -120,6 +122,8 @@ pub struct Walk<'a> {
     pub(super) omitted: Vec<(PathKind, PathBuf)>,
     /// The folders whose contents were left out for their `CACHEDIR.TAG`.
     pub(super) tagged: Vec<PathBuf>,
+    /// The folder that was listed last is one of those, even if their list is full.
+    is_last_tagged: bool,
     /// The folders of database servers, unless they are read from a snapshot.
     pub(super) servers: Vec<ServerFolder>,
 }
@@ -172,6 +176,7 @@ impl<'a> Walk<'a> {
             unmatched: Vec::new(),
             omitted: Vec::new(),
             tagged: Vec::new(),
+            is_last_tagged: false,
             servers: Vec::new(),
         }
     }
@@ -317,8 +322,10 @@ impl<'a> Walk<'a> {
                 }
                 if let Some(mark) = filter.mark(&folder.path, names) {
                     names.retain(|(name, _)| *name == mark);
-                    self.tagged
-                        .extend((mark == CACHE_FILE && self.tagged.len() < OMITTED_LIMIT).then(|| folder.path.clone()));
+                    self.is_last_tagged = mark == CACHE_FILE;
+                    if self.is_last_tagged && self.tagged.len() < OMITTED_LIMIT {
+                        self.tagged.push(folder.path.clone());
+                    }
                     return true;
                 }
             }
@@ -342,6 +349,7 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let next = self.stack.pop()?;
+            self.is_last_tagged = false;
             let in_image = match self.rules {
                 Rules::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
                 Rules::Backup(filter) => filter.in_image(&next.path),
@@ -380,6 +388,7 @@ impl Iterator for Walk<'_> {
                 mounted,
                 named,
                 above: !inside,
+                is_tagged: self.is_last_tagged,
                 origin,
                 provenance,
                 in_image,

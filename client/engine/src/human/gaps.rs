@@ -23,6 +23,8 @@ impl GapKind {
             Self::Cloned => ("cloned", "folder", "on a new disk that lacks some of its files"),
             Self::Erased => ("erased", "path", "that another computer has erased from earlier backups"),
             Self::Cache => ("cache", "folder", "that a program has marked as a cache"),
+            Self::Secret => ("secret", "file", "with 24 words or a key of Potluck among other text"),
+            Self::Excluded => ("excluded", "new path", "left out for having the name of an erased one"),
             Self::Unknown => ("unknown", "path", "left out"),
         }
     }
@@ -50,7 +52,7 @@ impl Gap {
                 String::new()
             }
             (GapKind::Database, _) => "; stored as read, and probably broken".into(),
-            (GapKind::Mount | GapKind::Cache, _) => "; not entered".into(),
+            (GapKind::Mount, _) | (GapKind::Cache, 0) => "; not entered".into(),
             (GapKind::Altered, _) => "; stored as it is, and the earlier version is kept too".into(),
             (GapKind::Changed, 0) => "; stored as read".into(),
             (GapKind::Changed, _) => "; stored as read, and the last quiet version is kept too".into(),

@@ -60,8 +60,13 @@ pub enum GapKind {
     Cloned,
     /// Another computer has erased a path in this folder from the backup.
     Erased,
-    /// A `CACHEDIR.TAG` leaves out a folder that was backed up before, or that has documents or photos.
+    /// A `CACHEDIR.TAG` leaves out a folder that was backed up before, or that looks like a project. If the folder only
+    /// has documents or photos, this is a remark.
     Cache,
+    /// A file has one of the vault's secrets among other text, and is not stored.
+    Secret,
+    /// A new file or folder has the name of an erased one, which is still excluded.
+    Excluded,
     /// Another version of Potluck made the snapshot, and the cause is not known.
     #[serde(other)]
     Unknown = 8,
@@ -87,6 +92,8 @@ const KINDS: &[GapKind] = &[
     GapKind::Cloned,
     GapKind::Erased,
     GapKind::Cache,
+    GapKind::Secret,
+    GapKind::Excluded,
 ];
 
 /// One path with a gap, or several of one kind in a folder.

@@ -20,6 +20,9 @@ const KINDS = new Map([
   ["attributes", "is stored without some extended attributes"],
   ["database", "belongs to a running database, and is probably stored broken. Back up a dump of it, and untick this folder"],
   ["damaged", "looks damaged on this computer’s disk. Fetch the stored version, compare the two, and have the disk checked"],
+  ["cache", "is left out, because a program has marked it as a cache"],
+  ["secret", "has your 24 words or a key of Potluck in it, which no backup may hold. Take them out of the file"],
+  ["excluded", "is new, but is left out because you have removed a file of that name from your backups"],
   ["unrecovered", "has not come back from the lost computer. Each backup tries again"],
 ]);
 
@@ -34,7 +37,7 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
   const what = `${paths > 1 ? `Each of ${count(paths, "path")} in it` : "It"} ${KINDS.get(kind) ?? "was left out"}.`;
   const earlier = kind === "changed" ? "The last quiet version is kept too." : "An earlier version stands in.";
   const about = [what, bytes > 0 && `${size(bytes)}.`, standIns >= paths && earlier].filter(Boolean).join(" ");
-  const keep = button("Keep its files too", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
+  const keep = button(kind === "link" ? "Keep its files too" : "Back it up", async () => `Backing up ${(await call("keep-targets", { path })).join(", ")}.`);
   const accept = button("Accept…", async () => {
     const later = paths > 1 ? " Nor will it warn of later files in that folder with the same trouble." : "";
     const question = ["exchanged", "cloned"].includes(kind)
@@ -45,7 +48,8 @@ function gapLine({ kind, path, count: paths, bytes, stand_ins: standIns }) {
     await call("accept-gap", { kind, path });
     askAgain();
   });
-  const remedy = kind === "link" ? [keep] : kind === "damaged" ? [button("Fetch the stored version", () => putStoredVersionBack(path))] : [];
+  const remedy = ["link", "cache", "excluded"].includes(kind) ? [keep]
+    : kind === "damaged" ? [button("Fetch the stored version", () => putStoredVersionBack(path))] : [];
   return make("li", {}, make("div", {}, make("bdi", {}, path), make("small", {}, about)), ...remedy, accept);
 }
 

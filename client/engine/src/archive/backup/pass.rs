@@ -7,6 +7,7 @@ mod in_use;
 mod omissions;
 mod room;
 mod versions;
+mod withheld;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::{self, Read};
@@ -22,6 +23,7 @@ use self::gaps::{Lacking, is_scratch};
 use self::half_sent::HalfSentFiles;
 use self::room::Room;
 use self::versions::ContentSource;
+use self::withheld::WithheldFile;
 use super::links::Links;
 use super::parent::{ParentScan, Unread, is_removed, place_of};
 use super::recheck::Rechecks;
@@ -110,6 +112,7 @@ pub(super) struct Pass<'a> {
     /// The record of the set-up, until the first folder has taken it.
     pub(super) setup: Option<Bytes>,
     lacking: Vec<Lacking>,
+    withheld: Vec<WithheldFile>,
     /// The paths that were reported as left out.
     reported: u64,
     /// The keys of the logs that their database has dealt with, each with whether the draft keeps what it has there.
@@ -163,6 +166,7 @@ impl<'a> Pass<'a> {
             choices: Choices::of(backup.session.folder()),
             setup: None,
             lacking: Vec::new(),
+            withheld: Vec::new(),
             reported: 0,
             logs: BTreeMap::new(),
             waited: Duration::ZERO,
@@ -263,11 +267,12 @@ impl<'a> Pass<'a> {
     }
 
     /// Searches a file that is not going to be read, unless it `is_same` as in a parent that was searched.
-    fn holds_secret(&self, found: &Found, old: Option<&Entry>, is_same: bool) -> bool {
-        let secrets = self.secrets(found).filter(|_| !(is_same && self.is_parent_screened));
-        let Some(secret) = secrets.and_then(|secrets| open(found.place()).ok()?.secret(secrets)) else { return false };
-        self.reporter.report(Event::Secret { path: &found.path, secret, was_stored: old.is_some() });
-        true
+    fn find_secret(&self, found: &Found, is_same: bool) -> Option<Secret> {
+        if is_same && self.is_parent_screened {
+            return None;
+        }
+        let secrets = self.secrets(found)?;
+        open(found.place()).ok()?.secret(secrets)
     }
 
     /// Counts what would be stored.
@@ -281,12 +286,15 @@ impl<'a> Pass<'a> {
                     let bytes = found.size();
                     let (old, gone) = parent.until(Some(&found.key.clone().into())).await?;
                     self.stats.gone += gone.len() as u64;
-                    if parent.lacks_disk(&found, old.as_ref()).await? || found.metadata.is_placeholder() {
+                    if parent.lacks_disk(&found, old.as_ref()).await?
+                        || found.metadata.is_placeholder()
+                        || (found.is_tagged && self.keeps_tagged_folder(&mut parent, &found).await?)
+                    {
                         continue;
                     }
                     let is_same = old.as_ref().is_some_and(|old| self.is_same(old, &found));
-                    if self.holds_secret(&found, old.as_ref(), is_same) {
-                        self.stats.gone += u64::from(old.is_some());
+                    if let Some(secret) = self.find_secret(&found, is_same) {
+                        self.report_withheld(&WithheldFile { found, secret }, reader).await?;
                         continue;
                     }
                     let same = self.known(old.as_ref(), &found).await.is_some();
@@ -305,6 +313,7 @@ impl<'a> Pass<'a> {
         self.stats.gone += parent.until(None).await?.1.len() as u64;
         self.report_disks(&mut parent);
         self.report_walk(&walk);
+        self.stats.gaps = Gaps::default();
         Ok(())
     }
 
@@ -348,7 +357,8 @@ impl<'a> Pass<'a> {
             self.gone(parent.until(None).await?.1);
             self.report_disks(&mut parent);
             self.report_walk(&walk);
-            Box::pin(self.note_omissions(&walk, reader)).await?;
+            self.note_omissions(&walk);
+            self.add_gaps_of_erased_names();
         }
         self.drain(writer, work, 0).await?;
         self.add_gaps_of(&walk);
@@ -386,6 +396,7 @@ impl<'a> Pass<'a> {
         }
         if parent.lacks_disk(found, old.as_ref()).await?
             || (found.metadata.is_dir() && !Box::pin(self.admits_disk(parent, found, old.as_ref())).await?)
+            || (found.is_tagged && Box::pin(self.keeps_tagged_folder(parent, found)).await?)
         {
             return Ok(None);
         }
@@ -447,8 +458,8 @@ impl<'a> Pass<'a> {
         {
             return Ok(());
         }
-        if !is_to_read && self.holds_secret(&found, old.as_ref(), is_same) {
-            self.gone(Vec::from_iter(old.map(|_| key)));
+        if !is_to_read && let Some(secret) = self.find_secret(&found, is_same) {
+            self.withheld.push(WithheldFile { found, secret });
             return Ok(());
         }
         if is_same {
@@ -629,13 +640,7 @@ impl<'a> Pass<'a> {
             }
             Err(SessionError::Source(error)) => match Secret::behind(&error) {
                 None => self.cannot_read(found, error, old),
-                Some(secret) => {
-                    self.reporter.report(Event::Secret { path: &found.path, secret, was_stored: old.is_some() });
-                    if old.is_some() {
-                        self.stats.gone += 1;
-                        writer.draw(&mut work.draft, found.key.clone().into(), None).await?;
-                    }
-                }
+                Some(secret) => self.withheld.push(WithheldFile { found: found.clone(), secret }),
             },
             Err(error) => return Err(error),
         }

@@ -200,7 +200,7 @@ impl<'a> Rechecks<'a> {
     pub(super) fn follow(&mut self, parent: &Snapshot, its_gaps: &Gaps) {
         let damaged = its_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
-        if self.record.sliced_ms.is_some() {
+        if parent.files.is_some() {
             let spans = &mut self.record.unrested_ms;
             spans.drain(..spans.len().saturating_sub(UNRESTED_SPANS));
             spans.push(parent.time_ms.saturating_sub(RESTED_MS)..parent.time_ms.saturating_add(parent.took_ms));

@@ -183,6 +183,7 @@ impl Pass<'_> {
         work: &mut Work,
         parent: &Reader,
     ) -> Result<(), SessionError> {
+        self.settle_withheld(writer, work, parent).await?;
         for Lacking { kind, path, size } in std::mem::take(&mut self.lacking) {
             let (key, folder) = (Bytes::from(key_of(&path, false)), Bytes::from(key_of(&path, true)));
             // A log comes only with its database.

@@ -1,20 +1,61 @@
-//! Notes what the defaults have left out of a nightly backup, and remarks on a cache that may be the member's own.
+//! Notes what the defaults have left out of a nightly backup, and finds the omissions that the member may not have meant:
+//! a tagged cache with the member's own files, and a new file under an erased name.
 
 use std::path::Path;
 
 use super::Pass;
+use crate::archive::backup::parent::{ParentScan, is_fleeting};
+use crate::archive::backup::stat::birth_ns;
 use crate::archive::filter::CACHE_FILE;
-use crate::archive::walk::{Walk, key_of};
+use crate::archive::walk::{Found, Walk, key_of};
 use crate::known_paths::{PathKind, comes_and_goes, is_precious};
-use crate::os::{NameBytes, names};
+use crate::os::metadata::lstat;
+use crate::os::{FileMetadata, NameBytes, names};
 use crate::session::{Omissions, Reader, SessionError};
-use crate::vault::gaps::{GapKind, is_within};
+use crate::vault::gaps::{Gap, GapKind, is_within};
 
 /// A person's documents lie near the top of a project. Those of installed packages lie deeper.
 const LEVELS: usize = 2;
 
 /// Most names that are looked at in one folder.
 const NAMES: usize = 256;
+
+/// One of these at the top of a tagged folder shows that a tool has tagged a project, as `virtualenv .` does.
+const PROJECT_MARKS: [&str; 2] = [".git", "pyvenv.cfg"];
+
+/// The other names at the top of a plain virtual environment, in lower case.
+const ENVIRONMENT_NAMES: [&str; 13] = [
+    "cachedir.tag",
+    ".gitignore",
+    ".lock",
+    ".ds_store",
+    "bin",
+    "etc",
+    "include",
+    "lib",
+    "lib64",
+    "local",
+    "man",
+    "scripts",
+    "share",
+];
+
+/// Whether a tagged folder has the mark of a project beside files that no virtual environment has.
+fn looks_like_project(folder: &Path) -> bool {
+    let has = |name: &str| lstat(&folder.join(name)).is_ok();
+    if !PROJECT_MARKS.into_iter().any(has) {
+        return false;
+    }
+    let is_environment = has("pyvenv.cfg") && !has(".git");
+    folder.read_dir().into_iter().flatten().flatten().any(|entry| {
+        let name = entry.file_name().to_string_lossy().to_lowercase();
+        if is_environment {
+            name != "pyvenv.cfg" && !ENVIRONMENT_NAMES.contains(&name.as_str())
+        } else {
+            name != ".git" && !name.eq_ignore_ascii_case(CACHE_FILE)
+        }
+    })
+}
 
 fn has_precious_file(folder: &Path, levels: usize) -> bool {
     folder.read_dir().into_iter().flatten().flatten().take(NAMES).any(|entry| match entry.file_type() {
@@ -28,21 +69,63 @@ fn stored_name(path: &Path) -> String {
 }
 
 impl Pass<'_> {
-    /// Call this after a complete walk.
-    pub(super) async fn note_omissions(&mut self, walk: &Walk<'_>, parent: &Reader) -> Result<(), SessionError> {
-        if self.backup.setup.is_none() {
-            return Ok(());
+    /// Records a gap if a tagged folder may be more than a cache. Returns true if its last version then stands in, which
+    /// it does until the member accepts the gap.
+    pub(super) async fn keeps_tagged_folder(
+        &mut self,
+        parent: &mut ParentScan<'_>,
+        folder: &Found,
+    ) -> Result<bool, SessionError> {
+        let gap = self.choices.judge(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
+        if gap.accepted || comes_and_goes(&folder.key, b"") {
+            return Ok(false);
         }
-        let remarks = self.earlier_gaps.remarks();
-        for folder in &walk.tagged {
-            let key = key_of(folder, true);
-            let last = self.related.newest(&key, parent.get(&key).await?.is_some()).await.map_or(parent, |(it, _)| it);
-            let tag = [&key[..], CACHE_FILE.as_bytes()].concat();
-            let was_backed_up = last.get(&tag).await?.is_none() && last.size_below(&key).await? > 0;
-            let is_remarked = remarks.open().any(|it| it.kind == GapKind::Cache && it.path == stored_name(folder));
-            if !comes_and_goes(&key, b"") && (was_backed_up || is_remarked || has_precious_file(folder, LEVELS)) {
-                self.remark(GapKind::Cache, folder);
+        let earlier = self.earlier_gaps.all().iter().find(|it| it.kind == GapKind::Cache && it.path == gap.path);
+        let was_remarked = earlier.is_some_and(|it| it.accepted);
+        let had_stand_in = earlier.is_some_and(|it| it.stand_ins > 0);
+        if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
+            parent.missing.add(&folder.path);
+            self.lacks(GapKind::Cache, &folder.path, None);
+            return Ok(true);
+        }
+        if looks_like_project(folder.place()) {
+            self.gap(GapKind::Cache, &folder.path, 0, false);
+        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.place(), LEVELS)) {
+            self.remark(GapKind::Cache, &folder.path);
+        }
+        Ok(false)
+    }
+
+    /// Whether the last backup of a folder has files in it, and no tag.
+    async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
+        let newer = self.related.newest(key, parent.get(key).await?.is_some()).await;
+        let last = newer.map_or(parent, |(reader, _)| reader);
+        let tag = [key, CACHE_FILE.as_bytes()].concat();
+        Ok(last.get(&tag).await?.is_none() && last.size_below(key).await? > 0)
+    }
+
+    /// Records a gap for each path that is excluded since it was erased, but was created after that. It may be another
+    /// file, or the erased one as an editor has saved it, and only the member knows which.
+    pub(super) fn add_gaps_of_erased_names(&mut self) {
+        let source = self.backup.source;
+        for erased in self.choices.erased.clone() {
+            let Some(erased_ms) = erased.erased_ms else { continue };
+            for path in erased.excluded.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root))) {
+                let Ok(metadata) = lstat(path) else { continue };
+                let key = key_of(path, metadata.is_dir());
+                let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));
+                let is_new = created_ns.is_some_and(|ns| u64::try_from(ns / 1_000_000).is_ok_and(|ms| ms > erased_ms));
+                if is_new && !is_fleeting(&key) && source.filter.patterns.matches(&key) {
+                    self.gap(GapKind::Excluded, path, if metadata.is_file() { metadata.len() } else { 0 }, false);
+                }
             }
+        }
+    }
+
+    /// Call this after a complete walk.
+    pub(super) fn note_omissions(&self, walk: &Walk<'_>) {
+        if self.backup.setup.is_none() {
+            return;
         }
         let by_kind = walk.omitted.iter().filter(|(kind, _)| *kind != PathKind::Lock).map(|(kind, path)| (*kind, path));
         let all = by_kind.chain(walk.tagged.iter().map(|folder| (PathKind::Cache, folder)));
@@ -55,6 +138,31 @@ impl Pass<'_> {
         if let Err(error) = noted {
             tracing::warn!(%error, "cannot note which folders were left out");
         }
-        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_project_has_a_mark_beside_other_files() {
+        for (names, is_project) in [
+            ("debug release .rustc_info.json", false),
+            ("pyvenv.cfg bin lib lib64 .gitignore", false),
+            ("pyvenv.cfg Scripts Lib", false),
+            (".git", false),
+            ("pyvenv.cfg bin lib thesis.py", true),
+            (".git lib", true),
+            (".git pyvenv.cfg", true),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            for name in names.split(' ').chain([CACHE_FILE]) {
+                fs::write(folder.path().join(name), "").unwrap();
+            }
+            assert_eq!(looks_like_project(folder.path()), is_project, "{names}");
+        }
     }
 }

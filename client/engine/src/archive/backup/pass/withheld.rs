@@ -1,0 +1,161 @@
+//! Deals with the files that are not stored because they hold one of the vault's secrets.
+//!
+//! A recovery sheet or a key file is left out with a warning. A file that also has other text is an open gap, and its
+//! last version without the secret stands in.
+
+use std::io::Read;
+
+use bip39::Language;
+use potluck_proto::text::Text;
+use zeroize::Zeroizing;
+
+use super::{Pass, Work};
+use crate::archive::local::open;
+use crate::archive::report::Event;
+use crate::archive::secrets::{SEARCHED, Secret, Secrets};
+use crate::archive::walk::Found;
+use crate::session::{Reader, SessionError, Writer};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::gaps::GapKind;
+use crate::vault::keyfile;
+use crate::vault::keys::{KEY_LEN, WORD_COUNT};
+
+/// The fewest characters of a key that is written as text, such as a node's key or a device token.
+const KEY_TEXT_LEN: usize = 2 * KEY_LEN;
+
+/// A recovery sheet prints the cluster's id in groups of so many hexadecimal digits.
+const ID_GROUP_LEN: usize = 8;
+
+/// A file with a secret, until its stand-in is known.
+pub(super) struct WithheldFile {
+    pub(super) found: Found,
+    pub(super) secret: Secret,
+}
+
+/// Whether this token is a word's number, a group of the cluster's id, a node with its addresses, or a device token.
+fn is_sheet_detail(token: &str) -> bool {
+    let is_number = token.len() <= 2 && token.bytes().all(|byte| byte.is_ascii_digit());
+    let is_id_group = token.len() == ID_GROUP_LEN && token.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let key = token.split('@').next().unwrap_or_default();
+    let is_key = key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_number || is_id_group || is_key
+}
+
+/// Whether a file with a secret has anything else that its owner would miss. Comments and labels do not count.
+fn has_other_text(bytes: &[u8]) -> bool {
+    // Potluck writes these forms itself, and nobody adds notes to them.
+    if bytes.len() == KEY_LEN || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
+        return false;
+    }
+    let Ok(text) = Text::read(bytes, bytes.len() as u64) else { return true };
+    let mut listed_words = 0;
+    for line in text.lines() {
+        let Ok(line) = line.as_str() else { return true };
+        let value = if line.ends_with(':') { "" } else { line.split_once(": ").map_or(line, |(_, value)| value) };
+        for token in value.split_whitespace() {
+            let token = Zeroizing::new(token.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
+            if Language::English.find_word(&token).is_some() {
+                listed_words += 1;
+            } else if !is_sheet_detail(&token) {
+                return true;
+            }
+        }
+    }
+    listed_words > WORD_COUNT
+}
+
+impl WithheldFile {
+    /// A file that cannot be read again may have other text.
+    fn has_other_text(&self) -> bool {
+        if self.secret == Secret::GatewayKey {
+            return false;
+        }
+        let mut bytes = Zeroizing::new(Vec::with_capacity(*SEARCHED.end() as usize));
+        let read = open(self.found.place()).and_then(|file| file.take(*SEARCHED.end()).read_to_end(&mut bytes));
+        read.is_err() || has_other_text(&bytes)
+    }
+}
+
+impl Pass<'_> {
+    /// Whether a stored version holds a secret, as after a backup that named the file. One that cannot be read now may
+    /// be the only copy of the other text, so it counts as clean until the next backup.
+    async fn holds_stored_secret(&self, reader: &Reader, entry: &Entry) -> bool {
+        if !SEARCHED.contains(&entry.size) {
+            return false;
+        }
+        let stored = reader.open(entry.clone()).read_at(0, entry.size as usize).await;
+        stored.is_ok_and(|bytes| Secrets::of(self.backup.session).find(&bytes).is_some())
+    }
+
+    /// Reports a withheld file, and returns the version that stands in for it.
+    pub(super) async fn report_withheld(
+        &mut self,
+        file: &WithheldFile,
+        parent: &Reader,
+    ) -> Result<Option<Entry>, SessionError> {
+        let WithheldFile { found, secret } = file;
+        let old = parent.get(&found.key).await?;
+        let is_in_parent = old.is_some();
+        let mut stand_in = old.filter(|old| old.kind == Kind::File);
+        let was_stored = match &stand_in {
+            Some(old) => self.holds_stored_secret(parent, old).await,
+            None => false,
+        };
+        if was_stored {
+            stand_in = None;
+        }
+        self.reporter.report(Event::Secret { path: &found.path, secret: *secret, was_stored });
+        if file.has_other_text() {
+            if let Some((reader, newer)) = self.related.newest(&found.key, is_in_parent).await
+                && newer.kind == Kind::File
+                && !self.holds_stored_secret(reader, &newer).await
+            {
+                stand_in = Some(newer);
+            }
+            let is_open = self.gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
+            self.stats.left_out += u64::from(is_open);
+        } else {
+            stand_in = None;
+        }
+        self.stats.gone += u64::from(is_in_parent && stand_in.is_none());
+        Ok(stand_in)
+    }
+
+    /// Gives each withheld file its stand-in, or removes it from the draft.
+    pub(super) async fn settle_withheld(
+        &mut self,
+        writer: &mut Writer,
+        work: &mut Work,
+        parent: &Reader,
+    ) -> Result<(), SessionError> {
+        for file in std::mem::take(&mut self.withheld) {
+            let stand_in = Box::pin(self.report_withheld(&file, parent)).await?;
+            writer.draw(&mut work.draft, file.found.key.into(), stand_in).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use potluck_proto::id::{ClusterId, NodeId};
+
+    use super::*;
+    use crate::vault::keys::VaultSecret;
+    use crate::vault::sheet::{RecoverySheet, SheetNode};
+
+    #[test]
+    fn only_text_beside_the_secret_counts() {
+        let secret = VaultSecret::from_bytes([7; KEY_LEN]);
+        let words = secret.words().join(" ");
+        let nodes = vec![SheetNode::at(NodeId([1; 32]), vec![([192, 0, 2, 9], 7700).into()])];
+        let sheet = RecoverySheet { secret, cluster: ClusterId([2; 32]), nodes }.to_string();
+        for only_secret in [sheet.clone(), words.clone(), format!("My words:\n{words}"), format!("potluck: {words}")] {
+            assert!(!has_other_text(only_secret.as_bytes()), "{only_secret}");
+            for notes in ["bank: invented-1234", "wifi: summer", "4711"] {
+                assert!(has_other_text(format!("{notes}\n{only_secret}").as_bytes()), "{notes}");
+                assert!(has_other_text(format!("{only_secret}\n{notes}").as_bytes()), "{notes}");
+            }
+        }
+    }
+}
