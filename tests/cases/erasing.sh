@@ -157,6 +157,42 @@ case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
     potluck dump latest "$here/f/passwords" | cmp - f/passwords
 }
 
+case_it_follows_a_linked_folder_and_the_exclusion_ends_with_the_file() {
+    local nightly=keys/default/nightly.toml
+    vault
+    printf '[backup]\npaths = ["%s", "%s"]\n' "$here/f" "$here/disk" >"$nightly"
+    mkdir f/papers disk
+    tee f/papers/{scan,letter} <<<private
+    echo other >disk/other
+    potluck run "$nightly"
+    mv f/papers disk
+    ln -s ../disk/papers f/papers
+    potluck run "$nightly"
+    ends 0 potluck forget --erase f/papers/scan
+    says 'out of 2 backups'
+    says 'includes .*/disk/papers/scan'
+    mv disk drawer
+    ends 3 potluck run "$nightly"
+    mv drawer disk
+    potluck run "$nightly"
+    for id in $(potluck snapshots --json | field id); do potluck ls -R --snapshot "$id"; done >listed
+    ends 1 grep /scan listed
+
+    rm disk/papers/scan
+    potluck run "$nightly"
+    echo will >disk/papers/scan
+    potluck forget --erase f/papers/letter
+    echo edited >saved
+    mv saved disk/papers/letter
+    potluck run "$nightly"
+    same "$(potluck ls --snapshot latest "$here/disk/papers")" scan
+    ends 3 potluck gaps
+    says 'papers/letter: 1 new path'
+    potluck gaps --keep f/papers/letter
+    potluck run "$nightly"
+    same "$(potluck dump latest "$here/disk/papers/letter")" edited
+}
+
 # An erasure makes the agent back up, so the next erasure often meets a backup.
 case_it_waits_for_a_running_backup() {
     local erasure

@@ -2,6 +2,7 @@
 //!
 //! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
 
+mod aliases;
 mod contents;
 pub mod exclusions;
 mod live_path;
@@ -26,6 +27,7 @@ use crate::computers::facts::signer_of;
 use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::nightly::{AgentFile, Journal};
+use crate::os::names;
 use crate::session::gifts::GiftRecord;
 use crate::session::{Erasures, ListedSnapshot, Progress, Reader, Session, State, Writer};
 use crate::tasks::NEWEST_STATE;
@@ -37,10 +39,12 @@ use crate::vault::snapshot::Snapshot;
 pub struct Erasure {
     target: Target,
     reach: Reach,
+    /// The same file under the paths that it has when the links above it are followed.
+    aliases: Vec<Self>,
 }
 
 /// Where a path is erased.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum Reach {
     /// The live files and this computer's backups. Other computers lose only the contents that this one has had too.
     Everywhere,
@@ -52,7 +56,7 @@ enum Reach {
 
 /// An erasure whose snapshots are rewritten. Pass it to [`Erasure::finish`].
 #[must_use]
-pub struct Rewritten(ErasedContents);
+pub struct Rewritten(Vec<ErasedContents>);
 
 /// What an erasure would take.
 #[derive(Debug, Default, Serialize)]
@@ -63,7 +67,10 @@ pub struct ErasePreview {
     contents: ErasedContents,
     /// The ids of the snapshots that lose the path or files in it, the oldest first.
     pub ids: Vec<String>,
-    /// Their computers.
+    /// The paths that go: the given one, and those to which the links above it lead, as far as the vault has them.
+    #[serde(skip)]
+    pub paths: Vec<Vec<u8>>,
+    /// The computers of those snapshots.
     pub hosts: BTreeSet<String>,
     /// The other computers whose backups keep something at the path, each with the most files that one backup keeps.
     pub kept_files: BTreeMap<String, u64>,
@@ -117,6 +124,32 @@ impl ErasePreview {
         Some([self.snapshots.first()?, self.snapshots.last()?].map(|(listed, _)| listed.snapshot.time_ms))
     }
 
+    /// Adds the preview for another path of the same file.
+    fn merge(&mut self, other: Self) {
+        for (listed, extent) in other.snapshots {
+            if !self.ids.contains(&listed.id) {
+                self.snapshots.push((listed, extent));
+            }
+        }
+        self.snapshots.sort_by_key(|(listed, _)| listed.snapshot.time_ms);
+        self.ids = self.snapshots.iter().map(|(listed, _)| listed.id.clone()).collect();
+        self.paths.extend(other.paths);
+        self.hosts.extend(other.hosts);
+        for (host, files) in other.kept_files {
+            *self.kept_files.entry(host).or_default() += files;
+        }
+        self.emptied += other.emptied;
+        if self.companions.is_empty() {
+            self.companions = other.companions;
+        }
+        self.in_present_files |= other.in_present_files;
+        self.conflict_copies.extend(other.conflict_copies);
+        self.gifts.retain(|gift| !other.gifts.contains(gift));
+        self.gifts.extend(other.gifts);
+        self.other_gifts.retain(|gift| !self.gifts.contains(gift));
+        self.bytes = self.bytes.max(other.bytes);
+    }
+
     /// The snapshots that lose the whole path.
     fn entirely_erased(&self) -> impl Iterator<Item = &ListedSnapshot> {
         self.snapshots.iter().filter(|(_, extent)| *extent == Extent::All).map(|(listed, _)| listed)
@@ -130,7 +163,33 @@ fn refuse<T>(why: &str) -> Result<T, TaskError> {
 impl Erasure {
     /// `path` is in the form of a snapshot's paths.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
-        Ok(Self { target: Target::of(path)?, reach: host.map_or(Reach::Everywhere, Reach::Host) })
+        Ok(Self { target: Target::of(path)?, reach: host.map_or(Reach::Everywhere, Reach::Host), aliases: Vec::new() })
+    }
+
+    /// Also erases the paths to which the links above the path lead on this computer. Those links say nothing about the
+    /// backups of another computer, so this changes nothing if one is named.
+    pub fn following_links(mut self, session: &Session) -> Result<Self, TaskError> {
+        if let Reach::Host(host) = &self.reach
+            && !same_name(host, session.host())
+            && !hosts::is_noted(session, host)
+        {
+            return Ok(self);
+        }
+        for alias in names::local(self.target.file()).map(|path| aliases::of(&path)).unwrap_or_default() {
+            let target = Target::of(&names::stored(&alias))?;
+            self.aliases.push(Self { target, reach: self.reach.clone(), aliases: Vec::new() });
+        }
+        Ok(self)
+    }
+
+    /// The path at which a backup of this computer would find the file now, in the form of a snapshot's paths.
+    #[must_use]
+    pub fn real_path(&self) -> Vec<u8> {
+        self.aliases.last().unwrap_or(self).target.path()
+    }
+
+    fn with_aliases(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.aliases)
     }
 
     /// The path among the live files, unless it is erased only from one computer's backups.
@@ -147,7 +206,11 @@ impl Erasure {
 
     /// Fails unless all backups can be read. It changes nothing.
     pub async fn preview(&self, session: &Session, state: &State) -> Result<ErasePreview, TaskError> {
-        self.preview_after(session, state, ErasedContents::default()).await
+        let mut preview = self.preview_after(session, state, ErasedContents::default()).await?;
+        for alias in &self.aliases {
+            preview.merge(Box::pin(alias.preview_after(session, state, ErasedContents::default())).await?);
+        }
+        Ok(preview)
     }
 
     /// Whether the path goes out of a snapshot whatever it has there.
@@ -243,6 +306,9 @@ impl Erasure {
             let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
             list.push(gift.label());
         }
+        if !preview.is_empty() {
+            preview.paths.push(self.target.path());
+        }
         Ok(preview)
     }
 
@@ -253,18 +319,23 @@ impl Erasure {
         session: &Session,
         state: &State,
     ) -> Result<OtherPlaces, TaskError> {
-        Ok(other_places::find(&self.target, preview, session, state).await?)
+        let targets = Vec::from_iter(self.with_aliases().map(|erasure| &erasure.target));
+        Ok(other_places::find(&targets, preview, session, state).await?)
     }
 
     /// Removes the path and its conflict copies from the snapshots and the live files.
     pub async fn rewrite(&self, session: &Session, observer: &dyn Observer) -> Result<Rewritten, TaskError> {
         session.may_remove()?;
-        let preview = Box::pin(self.rewrite_path(session, observer)).await?;
-        for copy in &preview.conflict_copies {
-            let erasure = Self { target: Target::of(copy)?, reach: Reach::LiveFiles };
-            Box::pin(erasure.rewrite_path(session, observer)).await?;
+        let mut contents = Vec::new();
+        for erasure in self.with_aliases() {
+            let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
+            for copy in &preview.conflict_copies {
+                let copy = Self { target: Target::of(copy)?, reach: Reach::LiveFiles, aliases: Vec::new() };
+                Box::pin(copy.rewrite_path(session, observer)).await?;
+            }
+            contents.push(preview.contents);
         }
-        Ok(Rewritten(preview.contents))
+        Ok(Rewritten(contents))
     }
 
     /// Removes the bytes from this computer's caches and from the cluster, and checks the result.
@@ -283,8 +354,10 @@ impl Erasure {
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
         let state = session.state().await?;
-        if !self.preview_after(session, &state, contents).await?.is_empty() {
-            return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
+        for (erasure, contents) in self.with_aliases().zip(contents) {
+            if !erasure.preview_after(session, &state, contents).await?.is_empty() {
+                return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
+            }
         }
         session.forget_erased_names(&state).await?;
         let needed = session.needed_stripes(&state).await?;
@@ -321,7 +394,7 @@ impl Erasure {
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let state = writer.settle().await?.clone();
-        let preview = self.preview(session, &state).await?;
+        let preview = self.preview_after(session, &state, ErasedContents::default()).await?;
         if !preview.changes_vault() {
             return Ok(preview);
         }

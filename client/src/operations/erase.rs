@@ -40,7 +40,7 @@ pub(crate) struct Erasing<'a> {
 
 impl<'a> Erasing<'a> {
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
-        let erasure = Erasure::of(path, host.clone())?;
+        let erasure = Erasure::of(path, host.clone())?.following_links(session)?;
         let state = session.state().await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
         #[cfg(unix)]
@@ -85,6 +85,9 @@ impl<'a> Erasing<'a> {
             let when = if first == last { format!("made on {first}") } else { format!("from {first} to {last}") };
             format!("{name} goes out of {} of {hosts}, {when}.", human::count(ids.len() as u64, "backup"))
         }));
+        for alias in self.preview.paths.iter().filter(|path| **path != self.path) {
+            all.push(format!("That includes {}, to which a link above it leads.", human::name(alias)));
+        }
         all.extend(self.name_kept_files());
         all.extend((*emptied > 0).then(|| format!("Backups of nothing else are deleted: {emptied} of them.")));
         all.extend((!companions.is_empty()).then(|| "It is a database, so its logs go with it.".into()));
@@ -129,7 +132,10 @@ impl<'a> Erasing<'a> {
         let turn = waiting(observer, "the running backup to end", AgentFolder::of(home).next_turn(vault)).await.ok();
         let _turn = turn.context(Message::plain("a backup is running, so nothing was erased. Try again after it"))?;
         let edited = self.edited_profile()?;
-        edited.iter().try_for_each(|profile| exclusions::leave_out(self.session, &self.path, profile))?;
+        if let Some(profile) = &edited {
+            // An undo is recognised by a path that the backups have.
+            exclusions::leave_out(self.session, self.preview.paths.last().unwrap_or(&self.path), profile)?;
+        }
         let is_left_out = edited.is_some();
         let erased = async {
             let (rewritten, stagings) = Box::pin(self.rewrite(observer)).await?;
@@ -164,7 +170,7 @@ impl<'a> Erasing<'a> {
             && self.other_places.is_complete
             && self.other_places.paths.is_empty();
         said.extend(is_unique.then(|| Message::folded("No other file in your backups has just the same contents.")));
-        said.extend(is_left_out.then(|| Message::plain("This computer's nightly backup leaves it out from now on.")));
+        said.extend(is_left_out.then(|| Message::plain(LEFT_OUT)));
         if !is_left_out || !is_complete || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
             said.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
         }
@@ -203,9 +209,16 @@ impl<'a> Erasing<'a> {
         let is_meant = self.host.as_ref().is_none_or(|host| same_name(host, self.session.host()));
         let is_editable = is_meant && profile.path.exists() && !profile.is_changed_by_hand();
         // A link that stands in its place by now leads to files that are still wanted.
-        let place = self.path.strip_prefix(b"/").and_then(names::local).filter(|it| is_editable && !it.is_symlink());
+        let path = self.erasure.real_path();
+        let place = path.strip_prefix(b"/").and_then(names::local).filter(|it| is_editable && !it.is_symlink());
         let Some(place) = place.as_deref().and_then(Path::to_str) else { return Ok(None) };
         let had_folders = !profile.paths("paths")?.is_empty();
+        // A chosen folder may have been named through the link, whose target may be absent.
+        if let Some(given) = self.path.strip_prefix(b"/").and_then(names::local) {
+            let mut folders = profile.paths("paths")?;
+            folders.retain(|folder| !folder.starts_with(&given));
+            profile.set_paths("paths", &folders)?;
+        }
         for ending in [""].iter().chain(self.preview.companions) {
             profile.drop_path(format!("{place}{ending}").as_ref())?;
         }
@@ -215,6 +228,8 @@ impl<'a> Erasing<'a> {
         Ok(Some(profile))
     }
 }
+
+const LEFT_OUT: &str = "This computer's nightly backup leaves it out for as long as it is on the disk.";
 
 const MISTAKE: &str = "In case of a mistake, it stays among your deleted files, and can be brought back until";
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
@@ -39,11 +40,14 @@ fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
-/// Adds a left-out folder, or the targets of the links at or below a path, to the nightly backup. Returns them.
+/// Adds a left-out path, or the targets of the links at or below a path, to the nightly backup. Returns them.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
     let path = on_disk(path).unwrap_or_else(|| path.into());
+    if exclusions::end_for(vault, &path)? {
+        return Ok(vec![path]);
+    }
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
     let is_omitted = LocalFacts::of(vault).omitted_folders.contains_key(&*as_stored(&path).to_string_lossy());
     let targets = match is_omitted || source.omitted_mounts().contains(&path.as_path()) {

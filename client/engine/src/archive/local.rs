@@ -112,7 +112,7 @@ pub(super) fn is_empty_folder(path: &Path) -> bool {
 }
 
 /// Whether a folder is on another file system than the folder above it. Looking inside wakes an automounter.
-pub(super) fn is_mount_point(folder: &Path) -> bool {
+pub(crate) fn is_mount_point(folder: &Path) -> bool {
     if let Some(is_mounted) = simulated::is_mount_point(folder) {
         return is_mounted;
     }

@@ -1,19 +1,34 @@
-//! An erasure leaves its path out of the nightly backup, for as long as the erasure holds.
+//! An erased path is left out of the nightly backup until that file is gone, or until the erasure is undone.
 //!
 //! The backups themselves show that it was undone. So any computer, and any version of Potluck, can undo it.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::rewriting::Target;
+use crate::archive::local::is_mount_point;
 use crate::computers::facts::lineage_of;
 use crate::human;
-use crate::nightly::{Profile, ProfileError};
-use crate::session::{Choices, ErasedPath, ListedSnapshot, Session, SessionError, State};
+use crate::nightly::{Profile, ProfileError, SelectionLog};
+use crate::os::metadata::lstat;
+use crate::os::names;
+use crate::session::{Choices, ErasedPath, ListedSnapshot, Session, SessionError, State, VaultFolder};
 use crate::tasks::TaskError;
+use crate::vault::gaps::{Gap, GapKind};
 
-/// Most erasures that are remembered. The record of a computer's set-up must have room for them.
-const REMEMBERED: usize = 16;
+/// Most erased paths that are remembered. The exclusion of an older one stays until the member removes it.
+const REMEMBERED: usize = 1000;
+
+/// A gap of these kinds at or above a path means that the backup could not tell whether the path is there.
+const UNSEEN: [GapKind; 7] = [
+    GapKind::Disk,
+    GapKind::Exchanged,
+    GapKind::Cloned,
+    GapKind::Unreadable,
+    GapKind::Cloud,
+    GapKind::Mount,
+    GapKind::Unrecovered,
+];
 
 /// The paths that one profile has in a list, and the other has not.
 fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
@@ -24,11 +39,14 @@ fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<Path
 /// Notes how the erasure of a `path` changes the nightly profile, and then saves the `edited` one.
 pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result<()> {
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
+    let excluded = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
     let erased = ErasedPath {
         path: Target::of(path).map_err(io::Error::other)?.name,
         backup: None,
         dropped: only_in(&before, edited, "paths").map_err(io::Error::other)?,
-        excluded: only_in(edited, &before, "exclude-path").map_err(io::Error::other)?,
+        erased_ms: Some(session.now_ms()),
+        mount_point: excluded.first().and_then(|path| path.ancestors().find(|it| is_mount_point(it))).map(Into::into),
+        excluded,
     };
     if !erased.dropped.is_empty() || !erased.excluded.is_empty() {
         Choices::change(session.folder(), |choices| {
@@ -46,6 +64,61 @@ pub(super) fn note_erased(session: &Session, path: &str, newest: &ListedSnapshot
             erased.backup.get_or_insert_with(|| lineage_of(newest));
         }
     })
+}
+
+/// Whether a path has been deleted, by the disk and by the `gaps` of a backup that has just ended.
+fn is_gone(path: &Path, gaps: &[Gap]) -> bool {
+    let name = String::from_utf8_lossy(&names::stored(path)).into_owned();
+    let is_unseen = gaps.iter().any(|gap| UNSEEN.contains(&gap.kind) && gap.touches(&name));
+    !is_unseen && lstat(path).is_err_and(|why| why.kind() == io::ErrorKind::NotFound)
+}
+
+/// Whether nothing is left of an erased path. An absent disk proves nothing.
+fn is_deleted(erased: &ErasedPath, gaps: &[Gap]) -> bool {
+    let own_path = names::local(erased.path.trim_start_matches('/').as_bytes());
+    erased.mount_point.as_deref().is_none_or(is_mount_point)
+        && erased.excluded.iter().chain(&own_path).all(|path| is_gone(path, gaps))
+}
+
+/// Ends the exclusions of the erased paths that are `chosen`, and returns their former records.
+fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> io::Result<Vec<ErasedPath>> {
+    let mut ended = Choices::of(vault).erased;
+    ended.retain(|erased| !erased.excluded.is_empty() && chosen(erased));
+    if ended.is_empty() {
+        return Ok(Vec::new());
+    }
+    let edit_profile = || {
+        let mut profile = Profile::nightly(vault)?;
+        let mut excluded = profile.paths("exclude-path")?;
+        excluded.retain(|path| !ended.iter().any(|erased| erased.excluded.contains(path)));
+        profile.set_paths("exclude-path", &excluded)?;
+        profile.save()
+    };
+    edit_profile().map_err(io::Error::other)?;
+    Choices::change(vault, |choices| {
+        for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
+            erased.excluded.clear();
+        }
+        // An undo must still find the folders that were dropped.
+        choices.erased.retain(|erased| !erased.excluded.is_empty() || !erased.dropped.is_empty());
+    })?;
+    Ok(ended)
+}
+
+/// Ends the exclusions of the erased paths that have been deleted, and returns those paths. Call it after a complete
+/// nightly backup, with all of its `gaps`.
+pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>> {
+    let ended = end_exclusions(vault, |erased| is_deleted(erased, gaps))?;
+    let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.excluded.iter().cloned()));
+    if !paths.is_empty() {
+        SelectionLog::note_deleted(vault, &paths)?;
+    }
+    Ok(ended.into_iter().map(|erased| erased.path).collect())
+}
+
+/// Ends the exclusion of one erased path at the member's request. Returns false if it has none.
+pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
+    Ok(!end_exclusions(vault, |erased| erased.excluded.iter().any(|excluded| excluded == path))?.is_empty())
 }
 
 /// An older backup that comes back for the sake of some other file does not undo the erasure.

@@ -42,9 +42,9 @@ async fn each_file(
     Ok(())
 }
 
-/// The contents are those that the `target` has in the trees of the `preview`.
+/// The contents are those that the `targets` have in the trees of the `preview`.
 pub(super) async fn find(
-    target: &Target,
+    targets: &[&Target],
     preview: &ErasePreview,
     session: &Session,
     state: &State,
@@ -57,12 +57,13 @@ pub(super) async fn find(
         trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
         trees
     };
+    let is_erased = |key: &[u8]| targets.iter().any(|target| target.holds(key));
     let mut contents = HashSet::new();
     each_file(
         session,
         &trees_of(preview.entirely_erased().cloned().collect(), preview.in_present_files),
         |key, file| {
-            if target.holds(key) && contents.len() < CONTENTS_LIMIT {
+            if is_erased(key) && contents.len() < CONTENTS_LIMIT {
                 contents.insert(session.content_id(file));
             }
         },
@@ -70,7 +71,7 @@ pub(super) async fn find(
     .await?;
     let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
     each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
-        if !target.holds(key) && contents.contains(&session.content_id(file)) {
+        if !is_erased(key) && contents.contains(&session.content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());
         }
         if found.paths.len() > NAMED {

@@ -43,6 +43,11 @@ impl Target {
         &self.file
     }
 
+    /// In the form of a snapshot's paths.
+    pub(super) fn path(&self) -> Vec<u8> {
+        [b"/", &self.file[..]].concat()
+    }
+
     pub(super) fn holds(&self, key: &[u8]) -> bool {
         key == self.file || key.starts_with(&self.folder)
     }

@@ -87,6 +87,15 @@ impl SelectionLog {
         vault.change_state(|log: &mut Self| log.started = Some(FolderSelection::of(profile)))
     }
 
+    /// Notes that these excluded paths no longer exist, so that ending their exclusion selects nothing new.
+    pub(crate) fn note_deleted(vault: &VaultFolder, paths: &[PathBuf]) -> io::Result<()> {
+        vault.change_state(|log: &mut Self| {
+            for selection in log.started.iter_mut().chain(&mut log.saved) {
+                selection.excluded.retain(|path| !paths.contains(path));
+            }
+        })
+    }
+
     /// Notes that a run of this profile has made its backups.
     pub fn note_saved(vault: &VaultFolder, profile: &Profile, now_ms: u64) -> io::Result<()> {
         vault.change_state(|log: &mut Self| {

@@ -45,7 +45,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
         prunes: vault.prunes_unasked().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
-        choices: text("choices.json"),
+        choices: text("choices.json").map(crate::session::Choices::abridge),
         profile: text("nightly.toml"),
         copies: Copies::of(vault)
             .all

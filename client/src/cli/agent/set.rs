@@ -59,7 +59,7 @@ pub(super) struct Set {
     /// Work on a metered line too: on or off
     #[arg(long, value_name = "SWITCH", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     metered: Option<bool>,
-    /// Thin out old backups and free their space: on, off, or elsewhere (another of your computers does, after a notice)
+    /// Thin out old backups and free their space: on, off, or elsewhere (by another computer, after a notice)
     #[arg(long, value_name = "SWITCH", value_parser = Thinning::parse)]
     thin: Option<Thinning>,
     /// Keep a backup of each of so many days

@@ -5,6 +5,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use potluck_engine::erase::exclusions;
 use potluck_engine::nightly::{
     AgentFile, Done, Ending, Journal, Outcome, Profile, RunReport, SelectionLog, Skip, StepFacts, StepId, StepKind,
     nightly_vault, to_spread, unattended, waits_for_first_friend,
@@ -107,6 +108,9 @@ impl ProfileRun<'_> {
         {
             self.warn_if_unnoted(SelectionLog::note_saved(vault, &profile, (environment.clock)()));
         }
+        if let Some((_, vault)) = &nightly {
+            self.end_exclusions(vault, report);
+        }
         let has_begun = report.done().iter().any(|done| done.step.kind != StepKind::Recover);
         let is_put_off = self.is_agents && report.exit() == ExitCode::Interrupted;
         if has_begun && !is_put_off {
@@ -135,6 +139,24 @@ impl ProfileRun<'_> {
         {
             end_undone_erasures(self.context.screen, &session).await;
             session.close().await;
+        }
+    }
+
+    /// Once an erased file is gone, a later file of its name belongs in the backup.
+    fn end_exclusions(&self, vault: &VaultFolder, report: &RunReport) {
+        let screen = self.context.screen;
+        let backups = Vec::from_iter(report.done().iter().filter(|done| done.step.kind == StepKind::Backup));
+        if backups.is_empty() || backups.iter().any(|done| !done.ending.is_finished) {
+            return;
+        }
+        match exclusions::end_deleted(vault, &report.gaps) {
+            Ok(paths) => {
+                for path in paths {
+                    let name = human::name(path.as_bytes());
+                    screen.note(format!("the erased {name} is gone, so a new file of that name will be backed up"));
+                }
+            }
+            Err(why) => screen.warn(format!("cannot end the exclusion of an erased path: {why}")),
         }
     }
 

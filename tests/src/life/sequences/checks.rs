@@ -38,6 +38,7 @@ impl SequenceLife {
         };
         self.model.back_up(self.here.host(), time_ms, self.kept_files()?, self.here.has_disk());
         self.here.stored_choice = self.here.choice.clone();
+        self.end_exclusions();
         self.here.had_disk = self.here.has_disk();
         let here = self.here.clone();
         let restored = self.restore(&["latest", "--host", here.host()]).await?;

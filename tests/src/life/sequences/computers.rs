@@ -95,6 +95,15 @@ impl SequenceLife {
         Ok(files)
     }
 
+    /// A backup ends the exclusion of each erased folder that it finds gone. A chosen folder stays off the list.
+    pub(super) fn end_exclusions(&mut self) {
+        let home = self.home();
+        let has_disk = self.here.has_disk();
+        self.here.choice.erased.retain(|(folder, _)| {
+            KEPT_FOLDERS.contains(folder) || home.join(folder).exists() || (!has_disk && folder.starts_with(DISK))
+        });
+    }
+
     pub(super) async fn set_computers_up(&mut self) -> anyhow::Result<()> {
         let home = text(&self.home());
         let folders = KEPT_FOLDERS.map(|folder| format!("{home}/{folder}"));

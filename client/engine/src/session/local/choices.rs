@@ -12,6 +12,9 @@ use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
+/// Most erased paths in the record of a computer's set-up, which has little room.
+const ERASED_IN_SETUP: usize = 16;
+
 /// A member's choices for one vault on this computer. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -47,6 +50,12 @@ pub struct ErasedPath {
     pub dropped: Vec<PathBuf>,
     /// The paths that have joined `exclude-path`.
     pub excluded: Vec<PathBuf>,
+    /// When it was erased, in milliseconds since 1970. Version 0.6.0 did not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) erased_ms: Option<u64>,
+    /// The mount point of the disk on which it was, unless that was the top folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) mount_point: Option<PathBuf>,
 }
 
 impl StateFile for Choices {
@@ -68,6 +77,17 @@ impl Choices {
     /// Changes those of a vault.
     pub fn change(vault: &VaultFolder, change: impl FnOnce(&mut Self)) -> io::Result<()> {
         vault.change_state(change)
+    }
+
+    /// Shortens the text of the file for the record of a computer's set-up.
+    pub(crate) fn abridge(text: String) -> String {
+        match serde_json::from_str::<Self>(&text) {
+            Ok(mut choices) if choices.erased.len() > ERASED_IN_SETUP => {
+                choices.erased.drain(..choices.erased.len() - ERASED_IN_SETUP);
+                serde_json::to_string(&choices).unwrap_or(text)
+            }
+            _ => text,
+        }
     }
 
     /// A gap with its acceptance. An accepted one takes the accepted path, so that many need only one name.

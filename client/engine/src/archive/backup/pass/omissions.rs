@@ -1,5 +1,5 @@
-//! Notes what the defaults have left out of a nightly backup, and finds the omissions that the member may not have meant:
-//! a tagged cache with the member's own files, and a new file under an erased name.
+//! Notes what the defaults have left out of a nightly backup, and finds the omissions that may be unintended: a tagged
+//! cache with the member's own files, and a new file under an erased name.
 
 use std::path::Path;
 
@@ -69,8 +69,8 @@ fn stored_name(path: &Path) -> String {
 }
 
 impl Pass<'_> {
-    /// Records a gap if a tagged folder may be more than a cache. Returns true if its last version then stands in, which
-    /// it does until the member accepts the gap.
+    /// Records a gap if a tagged folder may be more than a cache. Returns true if its last version then stands in,
+    /// which it does until the member accepts the gap.
     pub(super) async fn keeps_tagged_folder(
         &mut self,
         parent: &mut ParentScan<'_>,

@@ -1,0 +1,62 @@
+//! Finds the other paths under which backups may have a local file, because a folder above it is a link.
+//!
+//! A backup records the real path. So a file in a folder that was moved and replaced by a link has one path in the
+//! older backups, and another in the newer ones.
+
+use std::path::{Path, PathBuf};
+
+use potluck_proto::os::canonical;
+
+use crate::archive::paths::without_dots;
+
+/// Most links that are followed, as on Linux.
+const LINKS_LIMIT: usize = 40;
+
+/// Replaces the outermost link above a path by its target. That need not exist, as its disk may be absent.
+fn follow_first_link(path: &Path) -> Option<PathBuf> {
+    let above = Vec::from_iter(path.ancestors().skip(1));
+    let link = above.into_iter().rfind(|folder| folder.is_symlink())?;
+    let target = link.parent()?.join(link.read_link().ok()?);
+    // The target may itself be a link, which is then the next one.
+    let folder = target.parent().and_then(|folder| canonical(folder).ok());
+    let target = match folder.zip(target.file_name()) {
+        Some((folder, name)) => folder.join(name),
+        None => without_dots(&target),
+    };
+    Some(target.join(path.strip_prefix(link).ok()?))
+}
+
+/// The forms that an absolute path takes as the links above it are followed one by one. The last is the real one.
+pub(super) fn of(path: &Path) -> Vec<PathBuf> {
+    let mut aliases = Vec::<PathBuf>::new();
+    while aliases.len() < LINKS_LIMIT
+        && let Some(next) = follow_first_link(aliases.last().map_or(path, PathBuf::as_path))
+        && next != path
+        && !aliases.contains(&next)
+    {
+        aliases.push(next);
+    }
+    aliases
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn each_link_above_a_path_gives_an_alias_even_if_its_disk_is_absent() {
+        let folder = tempfile::tempdir().unwrap();
+        let top = folder.path().canonicalize().unwrap();
+        fs::create_dir(top.join("data")).unwrap();
+        symlink("data", top.join("home")).unwrap();
+        symlink("../usb/papers", top.join("data/papers")).unwrap();
+        symlink("loop", top.join("loop")).unwrap();
+        assert_eq!(of(&top.join("home/papers/a")), [top.join("data/papers/a"), top.join("usb/papers/a")]);
+        assert!(of(&top.join("home")).is_empty());
+        assert!(of(&top.join("loop/a")).is_empty());
+    }
+}
