@@ -9,10 +9,12 @@ use bytes::Bytes;
 
 use super::stat::{birth_ns, stamp};
 use crate::archive::walk::Found;
+use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, simulated};
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
 
 /// Most files of one snapshot that are indexed, in about 45 MB. Later ones count as new files after a move.
 const FILES_LIMIT: usize = 4 << 20;
@@ -118,6 +120,18 @@ impl MoveSource {
         Self { reader, ended_ms, index: None }
     }
 
+    /// Whether the file was in its folder at the time of the snapshot already, as one that backups always leave out.
+    /// Moving a file sets the change times of both the file and the folder.
+    async fn was_in_place(&self, found: &Found) -> bool {
+        let Ok(Some(entry)) = self.reader.get(path::parent(&found.key)).await else { return false };
+        let Ok(stored) = Attributes::of(&entry) else { return false };
+        let Some(Ok(folder)) = found.place().parent().map(lstat) else { return false };
+        let (folder_ctime_ns, folder_inode) = stamp(&folder);
+        let (file_ctime_ns, _) = stamp(&found.metadata);
+        let is_same_folder = stored.inode != 0 && stored.inode == folder_inode;
+        is_same_folder && (folder_ctime_ns == stored.ctime_ns || file_ctime_ns < stored.ctime_ns)
+    }
+
     /// The entry that this file had under another path. Only its bytes can confirm that.
     pub(super) async fn former_entry(&mut self, found: &Found, now_ms: u64) -> Option<Entry> {
         let wanted = MoveKey::of_file(found)?;
@@ -125,6 +139,9 @@ impl MoveSource {
         // The snapshot cannot have a file that was created or written later, so a usual backup builds no index.
         let is_later = |ns: i64| u64::try_from(ns / 1_000_000).is_ok_and(|ms| self.ended_ms < ms && ms <= now_ms);
         if is_later(wanted.mtime_ns) || born_ns.is_some_and(is_later) {
+            return None;
+        }
+        if self.was_in_place(found).await {
             return None;
         }
         if self.index.is_none() {
