@@ -9,8 +9,9 @@ case_the_vaults_own_secrets_are_stored_only_if_named() {
     potluck vault create -q --token "$(potluck node invite --data node1 --vault)" --sheet f/other.txt \
         --no-passphrase --home other
     cp sheet.txt f/copy
-    cp words.txt keys/default/device.key node1/cluster.key f
-    potluck device add laptop --may everything --long >f/token
+    grep '^ ' words.txt >f/words.txt
+    cp keys/default/device.key node1/cluster.key f
+    potluck device add laptop --may everything --long -q >f/token
     for command in "backup f --dry-run" "backup f" "backup f"; do
         read -ra words <<<"$command"
         ends 0 potluck "${words[@]}"
