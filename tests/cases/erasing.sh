@@ -76,7 +76,10 @@ case_what_only_another_computer_had_stays_until_it_is_named() {
     echo edited >f/films/notes
     echo only >f/films/.git/HEAD
     potluck backup f --home laptop --host laptop
-    films() { potluck ls -R --snapshot latest "$here/f/films" | sed -n 's|.*/films/\(.*[^/]\)$|\1|p' | xargs; }
+    films() {
+        potluck ls -R --snapshot "$(potluck snapshots --json --host laptop | field id | tail -1)" "$here/f/films" |
+            sed -n 's|.*/films/\(.*[^/]\)$|\1|p' | xargs
+    }
 
     ends 0 potluck forget --erase f/films
     says 'removed from the backups, except'

@@ -34,7 +34,8 @@ case_the_vaults_own_secrets_are_stored_only_if_named() {
     ends 0 potluck gaps
 
     # A file with other text is a gap. Its last version stays, unless that has the words too.
-    cp f/a notes
+    echo 'bank: 1234' | tee notes >f/a
+    potluck backup f
     cat sheet.txt >>f/a
     ends 3 potluck backup f f/cluster.key
     says 'f/a holds'
