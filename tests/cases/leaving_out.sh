@@ -46,8 +46,8 @@ case_the_vaults_own_secrets_are_stored_only_if_named() {
     potluck dump latest "$here/f/a" | cmp - notes
     ends 3 potluck gaps
     says 'f/a: 1 file .* 24 words .* an earlier version stands in'
-    potluck backup f f/a
     potluck gaps --accept f/a
+    potluck backup f f/a
     ends 0 potluck backup f
     says 'f/a holds .* Earlier snapshots have this file'
     same "$(stored f)" other.txt
