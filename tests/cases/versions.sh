@@ -76,7 +76,7 @@ case_rot_is_not_stored_after_a_rename_or_a_chmod() {
     touch -d 2015-06-01 disk/*/*
     potluck backup disk
     umount disk
-    for offset in $(grep -abo WEAK-SECTOR old.image | cut -d: -f1); do
+    grep -abo WEAK-SECTOR old.image | cut -d: -f1 | while read -r offset; do
         printf ROT | dd of=old.image bs=1 conv=notrunc seek="$offset"
     done
     plugs old disk
