@@ -221,3 +221,42 @@ case_latest_is_this_computers_own_backup_while_that_is_current() {
     works laptop
     same "$(laptop dump latest "$here/f/notes")" desktop
 }
+
+case_an_exclusion_is_no_loss_and_hides_none() {
+    begins
+    schedules keys --thin on
+    losses() { potluck agent log | grep -c 'deleted or rewritten' || true; }
+    excludes() { sed -i "/^exclude =/d; \$a exclude = [$1]" keys/default/nightly.toml; }
+    mkdir of-keys/{Scans,Taxes}
+    seq 3 | split -l1 - of-keys/Taxes/
+    seq 20 | split -l1 - of-keys/Scans/
+    works keys keys
+    potluck backup of-keys/Taxes
+    date | tee -a of-keys/Taxes/a[ab]
+    excludes '"Scans"'
+    works keys
+    rm of-keys/Scans/*
+    works keys
+    same "$(losses)" 0
+    excludes ''
+    works keys
+    logs '20 files were deleted'
+    potluck backup of-keys --exclude 'file*'
+    rm of-keys/file*
+    works keys
+    logs '12 files were deleted'
+    same "$(losses)" 2
+}
+
+case_a_guests_last_backup_before_an_exclusion_stays() {
+    begins
+    schedules keys --thin on
+    guest second --thin on
+    works second
+    echo 'exclude = ["file1*"]' >>second/default/nightly.toml
+    works second second second second keys
+    passes 100
+    works keys
+    logs 'Thinned out 1 old backup of "second"'
+    potluck find file12 --host "$(uname -n)" --json | grep of-second | grep -v '"forgotten":true'
+}

@@ -4,6 +4,7 @@
 //! *notes*, which only a device that may prune can write. A backup belongs to the device that has signed it, whatever
 //! host it names. Layout: FORMAT.md, "Computers".
 
+mod baselines;
 pub(crate) mod comparison;
 pub(crate) mod coverage;
 pub(crate) mod facts;

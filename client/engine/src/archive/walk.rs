@@ -16,7 +16,6 @@ use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
 use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 use crate::vault::attributes::{ExcludedNames, Provenance};
-use crate::vault::path;
 
 /// Two of [`FileMetadata::flags`].
 const HIDDEN_SYSTEM: u32 = 2 | 4;
@@ -78,7 +77,7 @@ struct Next {
     origin: Option<Origin>,
     /// Whether to visit its contents. False for the ancestors of a named path.
     inside: bool,
-    /// It is left out for its kind, and is visited only on the way to a named path.
+    /// It is left out for its kind or by a pattern, and is visited only on the way to a named path.
     is_passage: bool,
 }
 
@@ -267,26 +266,34 @@ impl<'a> Walk<'a> {
         let mut children = Vec::with_capacity(names.len());
         let mut excluded = Vec::new();
         for (name, is_dir) in names {
-            let mut key = join(&folder.key, name.as_bytes());
+            let key = join(&folder.key, name.as_bytes());
+            let mut child =
+                Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage };
             if let Rules::Backup(filter) = self.rules {
-                key.extend(is_dir.then_some(b'/'));
-                if filter.patterns.matches(&key)
-                    || (!is_dir && (self.only_folders || filter.is_too_large(place, &name)))
+                child.key.extend(is_dir.then_some(b'/'));
+                let is_matched = filter.patterns.matches(&child.key);
+                // The way to a named path inside an excluded folder stays open.
+                if is_matched
+                    && filter.nested.iter().any(|named| named.starts_with(&child.path) && *named != child.path)
                 {
+                    child.is_passage = true;
+                } else if is_matched || (!is_dir && (self.only_folders || filter.is_too_large(place, &name))) {
                     excluded.push(name.as_bytes().to_vec());
                     continue;
                 }
             }
-            let mut child =
-                Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage };
             if self.omits(&mut child) {
                 excluded.push(name.as_bytes().to_vec());
             } else {
                 children.push(child);
             }
         }
-        let included = children.iter().map(|child| path::name(&child.key));
-        let excluded = if is_marked { ExcludedNames::all() } else { ExcludedNames::new(&excluded, included) };
+        let excludes_extension = |extension: &[u8]| match self.rules {
+            // Only a pattern for the whole extension matches such an unusual name.
+            Rules::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
+            Rules::Copy(_) => false,
+        };
+        let excluded = if is_marked { ExcludedNames::all() } else { ExcludedNames::new(&excluded, excludes_extension) };
         // The smallest key ends up on top of the stack.
         children.sort_by(|left, right| right.key.cmp(&left.key));
         self.stack.extend(children);
@@ -445,6 +452,16 @@ mod tests {
         };
         assert_eq!(["a/deep/x.o", "a/y", "cache/data", "no/data", "large"].map(is_recorded), [true; 5]);
         assert_eq!(["a.b", "a/deep", "a/deleted.o"].map(is_recorded), [false; 3]);
+    }
+
+    #[test]
+    fn a_named_path_inside_an_excluded_folder_is_walked() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path().canonicalize().unwrap();
+        ["out/keep/photos", "out/other"].iter().for_each(|path| fs::create_dir_all(root.join(path)).unwrap());
+        let patterns = Patterns::new(Pattern::arguments(&["out".into()]), &[], false).unwrap();
+        let filter = Filter { patterns, nested: [root.join("out/keep")].into(), ..Filter::default() };
+        assert_eq!(names(&root, &filter), ["", "out/", "out/keep/", "out/keep/photos/"]);
     }
 
     #[cfg(unix)]

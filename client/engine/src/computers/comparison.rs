@@ -82,7 +82,7 @@ impl BackupPair {
 /// Where a comparison looks for lost files.
 pub(super) struct LossScope<'a> {
     pub(super) folders: &'a [Bytes],
-    /// That of the newer backup. What it does not cover is not deleted.
+    /// The paths that the newer backup covers. A file outside them is not deleted.
     pub(super) coverage: &'a mut Coverage,
     /// The backups between the two. What they cover is compared with them instead.
     pub(super) between: &'a mut [Coverage],
@@ -114,12 +114,12 @@ pub(super) async fn large_loss(
     stand_ins: &StandIns,
     scope: LossScope<'_>,
 ) -> Result<u64, SessionError> {
-    let BackupPair { previous: before, older, newer, .. } = pair;
+    let BackupPair { previous, older, newer, .. } = pair;
     let folders = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
     let content = |entry: &Entry| content_hash(session, entry);
     let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
-    // The pictures that the middle backup has rewritten too, and what counts of them if that only gave them new tags.
+    // The pictures that the older backup has rewritten too, and what counts of them if that only gave them new tags.
     let mut rewritten_before = RewrittenPictures::default();
     let mut twice = Vec::new();
     while let Some(difference) = differences.next().await?.filter(|_| lost.len() + twice.len() < FILES) {
@@ -144,8 +144,8 @@ pub(super) async fn large_loss(
         {
             continue;
         }
-        let earlier = match before {
-            Some(before) => before.get(key).await?,
+        let earlier = match previous {
+            Some(previous) => previous.get(key).await?,
             None => None,
         };
         let is_settled = earlier.as_ref().is_some_and(|earlier| session.same_content(earlier, old));
@@ -161,9 +161,9 @@ pub(super) async fn large_loss(
             list.push((content(old), folder, flags, may_be_tagged));
         }
     }
-    if let Some(before) = before
+    if let Some(previous) = previous
         && twice.len() as u64 >= FEW
-        && Box::pin(rewritten_before.are_tagged(before, older)).await?
+        && Box::pin(rewritten_before.are_tagged(previous, older)).await?
     {
         lost.append(&mut twice);
     }

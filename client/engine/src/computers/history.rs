@@ -15,7 +15,7 @@ use super::facts::{setup_in, signer_of};
 use super::notes::Notes;
 use super::path_map::PathMap;
 use super::{ComputerRecord, Service, list_by};
-use crate::archive::paths::as_stored;
+use crate::os::{names, simulated};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::setup::Setup;
 
@@ -217,14 +217,14 @@ fn successor_of(computer: &ComputerRecord, notes: &Notes) -> Option<DeviceId> {
 /// The user's home folder, as a snapshot has it. Empty if it is unknown.
 pub(crate) fn home_here() -> String {
     match std::env::home_dir() {
-        Some(home) if !crate::os::simulated::is_on() => {
-            as_stored(&potluck_proto::os::canonical(&home).unwrap_or(home)).to_string_lossy().into_owned()
+        Some(home) if !simulated::is_on() => {
+            String::from_utf8_lossy(&names::stored(&potluck_proto::os::canonical(&home).unwrap_or(home))).into_owned()
         }
         _ => String::new(),
     }
 }
 
-/// A computer's newest set-up. One of a device with fewer rights names no devices, as it must not speak for others.
+/// A computer's newest set-up. That of a revoked or a backup-only device is empty, as it may be a thief's.
 async fn last_setup(
     session: &Session,
     state: &State,
@@ -235,11 +235,8 @@ async fn last_setup(
     let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_present_files());
     let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(SEARCHED));
     for listed in newest {
-        if let Ok(Some(mut setup)) = setup_in(session, state, listed).await {
-            if listed.by.is_some() && !session.owns(listed) {
-                setup.devices.clear();
-            }
-            return Some(setup);
+        if let Ok(Some(setup)) = setup_in(session, state, listed).await {
+            return Some(if listed.by.is_none() || session.owns(listed) { setup } else { Setup::default() });
         }
     }
     None

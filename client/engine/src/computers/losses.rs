@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use potluck_proto::id::DeviceId;
 
+use super::baselines::{before_exclusions, by_paths, has_folder, reopened_folders};
 use super::comparison::{BackupPair, LossScope, StandIns, large_loss, large_loss_in_move};
 use super::coverage::Coverage;
 use super::facts::{lineage_of, setup_in, signer_of};
@@ -12,13 +13,10 @@ use super::notes::{LargeLoss, Notes};
 use super::{DAY_MS, VANISHED_MS};
 use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
-use crate::vault::path::{self, is_within};
+use crate::vault::path;
 
 /// Most backups that [`recent_losses`] compares.
 const COMPARED: usize = 30;
-
-/// After so many comparisons for one backup, only those of its whole folders follow.
-const PARTIAL_COMPARISONS: usize = 8;
 
 /// For example "3 files were".
 pub(crate) fn were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
@@ -120,45 +118,7 @@ pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a Lis
     versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
-/// An earlier backup, and the folders in which a new one is compared with it.
-#[derive(Debug, PartialEq)]
-struct Baseline {
-    /// Its index among the earlier backups.
-    index: usize,
-    folders: Vec<Bytes>,
-}
-
-/// For each part of the `folders`, the last of the `earlier` backups that had it. The newest comes first.
-///
-/// The backups after the time `scheduled_ms` were started by hand, perhaps with further exclusions. So the search goes
-/// on past them.
-fn baselines(earlier: &[&ListedSnapshot], folders: &[Bytes], scheduled_ms: u64) -> Vec<Baseline> {
-    let mut found = Vec::<Baseline>::new();
-    let mut settled = Vec::<Bytes>::new();
-    for (index, older) in earlier.iter().enumerate().rev() {
-        let paths = Vec::from_iter(older.snapshot.paths.iter().filter(|path| path.starts_with(b"/")));
-        let is_by_hand = older.snapshot.time_ms > scheduled_ms;
-        let mut shared = Vec::from_iter(folders.iter().filter(|it| paths.iter().any(|path| is_within(it, path))));
-        if found.len() < PARTIAL_COMPARISONS {
-            let is_part = |path: &&Bytes| folders.iter().any(|it| is_within(path, it) && !is_within(it, path));
-            shared.extend(paths.into_iter().filter(is_part));
-        } else if is_by_hand {
-            continue;
-        }
-        shared.retain(|path| !settled.iter().any(|outer| is_within(path, outer)));
-        let shared = Vec::from_iter(shared.into_iter().cloned());
-        if !is_by_hand {
-            settled.extend_from_slice(&shared);
-        }
-        if !shared.is_empty() && (!is_by_hand || found.iter().all(|later| later.folders != shared)) {
-            found.push(Baseline { index, folders: shared });
-        }
-    }
-    found
-}
-
 /// The large losses of a `new` backup. Each file is compared with the last of the `earlier` backups that covered it.
-/// Those must have been searched for losses themselves.
 pub(crate) async fn losses_of(
     session: &Session,
     state: &State,
@@ -173,16 +133,16 @@ pub(crate) async fn losses_of(
         Some(_) => BTreeMap::new(),
         None => return Ok(Vec::new()),
     };
-    let mut folders = new.snapshot.paths.clone();
-    folders.retain(|path| path.starts_with(b"/") && !moves.contains_key(path));
-    let trail = setup_in(session, state, new).await?.unwrap_or_default().trail;
-    let scheduled_ms = trail.before(new.snapshot.time_ms).unwrap_or(u64::MAX);
+    let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
+    for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !moves.contains_key(*path)) {
+        groups.entry(by_paths(earlier, folder)).or_default().push(folder.clone());
+    }
     let state = state.with_catalog();
     let reader = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot));
     let mut coverage = Coverage::of(&new.snapshot, reader(new));
     let mut losses = Vec::<LargeLoss>::new();
-    let mut add = |older: &ListedSnapshot, files| match losses.last_mut() {
-        Some(last) if last.follows(older) => last.files += files,
+    let mut add = |older: &ListedSnapshot, files| match losses.iter_mut().find(|known| known.follows(older)) {
+        Some(known) => known.files += files,
         _ if files == 0 => {}
         _ => losses.push(LargeLoss {
             found_ms,
@@ -191,26 +151,28 @@ pub(crate) async fn losses_of(
             files,
         }),
     };
-    let mut between = Vec::new();
-    for Baseline { index, folders } in baselines(earlier, &folders, scheduled_ms) {
-        let older = earlier[index];
-        let stand_ins = StandIns::of(&session.gaps(&state, &older.snapshot).await, older.snapshot.time_ms);
-        let mut by_previous = BTreeMap::<_, Vec<Bytes>>::new();
-        for folder in folders {
-            let has_folder = |it: &&ListedSnapshot| it.snapshot.paths.iter().any(|path| is_within(&folder, path));
-            by_previous.entry(earlier[..index].iter().rposition(has_folder)).or_default().push(folder);
+    for (mut baselines, folders) in groups {
+        let Some(&last) = baselines.first() else { continue };
+        let reopened = reopened_folders(&reader(earlier[last]), &reader(new), &folders).await?;
+        baselines.extend(before_exclusions(&earlier[..last], reader, &reopened, &mut coverage).await?);
+        baselines.sort_by_key(|index| std::cmp::Reverse(*index));
+        baselines.dedup();
+        let mut between = Vec::new();
+        for index in baselines {
+            let older = earlier[index];
+            let stand_ins = StandIns::of(&session.gaps(&state, &older.snapshot).await, older.snapshot.time_ms);
+            for (previous, folders) in by_previous_backup(&earlier[..index], older, &folders) {
+                let pair = BackupPair {
+                    previous: previous.map(|index| reader(earlier[index])),
+                    older: reader(older),
+                    newer: reader(new),
+                    newer_ms: new.snapshot.made_ms(session.now_ms()),
+                };
+                let scope = LossScope { folders: &folders, coverage: &mut coverage, between: &mut between };
+                add(older, large_loss(session, &pair, &stand_ins, scope).await?);
+            }
+            between.push(Coverage::of(&older.snapshot, reader(older)));
         }
-        for (previous, folders) in by_previous {
-            let pair = BackupPair {
-                previous: previous.map(|index| reader(earlier[index])),
-                older: reader(older),
-                newer: reader(new),
-                newer_ms: new.snapshot.made_ms(session.now_ms()),
-            };
-            let scope = LossScope { folders: &folders, coverage: &mut coverage, between: &mut between };
-            add(older, large_loss(session, &pair, &stand_ins, scope).await?);
-        }
-        between.push(Coverage::of(&older.snapshot, reader(older)));
     }
     for (folder, former) in moves {
         let (Some(older), Ok(old_key), Ok(new_key)) = (earlier.last(), path::dir(former), path::dir(folder)) else {
@@ -222,6 +184,20 @@ pub(crate) async fn losses_of(
     }
     losses.sort_by_key(|loss| loss.before_ms);
     Ok(losses)
+}
+
+/// Groups folders by the index of the last of the `earlier` backups that has as much of them as the `older` one.
+fn by_previous_backup(
+    earlier: &[&ListedSnapshot],
+    older: &ListedSnapshot,
+    folders: &[Bytes],
+) -> BTreeMap<Option<usize>, Vec<Bytes>> {
+    let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
+    for folder in folders {
+        let has_as_much = |it: &&ListedSnapshot| has_folder(it, folder) || it.snapshot.paths == older.snapshot.paths;
+        groups.entry(earlier.iter().rposition(has_as_much)).or_default().push(folder.clone());
+    }
+    groups
 }
 
 /// The folders of a `new` backup whose disks the `last` one had at other mount points, each with its former path.
@@ -240,43 +216,4 @@ async fn moved_folders(
         Some((path.clone().into(), former.clone().into()))
     });
     Ok(with_former.collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::vault::snapshot::Snapshot;
-
-    fn paths(list: &str) -> Vec<Bytes> {
-        list.split(' ').map(|path| Bytes::from(path.to_owned())).collect()
-    }
-
-    /// The earlier backups have the times 0, 1 and so on.
-    fn compared(earlier: &[&str], new: &str, scheduled_ms: u64) -> Vec<(usize, Vec<Bytes>)> {
-        let listed = Vec::from_iter(earlier.iter().zip(0..).map(|(list, time_ms)| ListedSnapshot {
-            id: String::new(),
-            key: Bytes::new(),
-            snapshot: Snapshot { paths: paths(list), time_ms, ..Snapshot::default() },
-            by: None,
-        }));
-        let found = baselines(&Vec::from_iter(&listed), &paths(new), scheduled_ms);
-        found.into_iter().map(|it| (it.index, it.folders)).collect()
-    }
-
-    #[test]
-    fn each_part_is_compared_with_the_last_backup_that_had_it() {
-        assert_eq!(compared(&["/h", "/h"], "/h/a /m", 1), [(1, paths("/h/a"))]);
-        assert_eq!(compared(&["/h/a", "/h/a /h/b"], "/h", 1), [(1, paths("/h/a /h/b"))]);
-        assert_eq!(compared(&["/h", "/h /m", "/h/a"], "/h", 2), [(2, paths("/h/a")), (1, paths("/h"))]);
-        assert_eq!(compared(&["/ha", "stream"], "/h", 1), []);
-    }
-
-    #[test]
-    fn backups_by_hand_never_hide_the_last_scheduled_one() {
-        assert_eq!(compared(&["/h", "/h", "/h", "/h"], "/h", 1), [(3, paths("/h")), (1, paths("/h"))]);
-        let parts = Vec::from_iter((0..30).map(|number| format!("/h/{number}")));
-        let earlier = Vec::from_iter(["/h"].into_iter().chain(parts.iter().map(String::as_str)));
-        let found = compared(&earlier, "/h", 0);
-        assert_eq!((found.len(), found.last()), (PARTIAL_COMPARISONS + 1, Some(&(0, paths("/h")))));
-    }
 }

@@ -161,9 +161,13 @@ fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString
         current_since_ms = last_ms.unwrap_or(0).saturating_sub(CURRENT_MS);
     }
     let forms: Vec<_> = paths.iter().map(forms).collect();
+    let covers_all =
+        |listed: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| covers(&listed.snapshot, path)));
+    // A backup of only a part of the paths is no match for another computer's backup of the whole.
+    let is_any_whole = kept.iter().any(covers_all);
+    let fits = |it: &ListedSnapshot| if is_any_whole { covers_all(it) } else { overlaps_all(&it.snapshot, &forms) };
     for is_made in [&is_own as &dyn Fn(&ListedSnapshot) -> bool, &is_inherited] {
-        let backups =
-            Vec::from_iter(kept.iter().filter(|it| is_made(it) && overlaps_all(&it.snapshot, &forms)).cloned());
+        let backups = Vec::from_iter(kept.iter().filter(|it| is_made(it) && fits(it)).cloned());
         if backups.iter().filter_map(made_ms).any(|made_ms| made_ms >= current_since_ms) {
             return backups;
         }

@@ -47,11 +47,6 @@ impl Trail {
         self.0.contains(&time_ms)
     }
 
-    /// When the nightly backup before the one of this time began. `None` if it lacks either.
-    pub(crate) fn before(&self, time_ms: u64) -> Option<u64> {
-        self.0.windows(2).find(|pair| pair[1] == time_ms).map(|pair| pair[0])
-    }
-
     /// Whether it reaches back to this time, and does not have it.
     pub(crate) fn lacks(&self, time_ms: u64) -> bool {
         self.0.first().is_some_and(|first| *first < time_ms) && !self.has(time_ms)

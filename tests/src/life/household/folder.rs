@@ -245,7 +245,7 @@ impl Folder {
         self.excludes_photos = !self.excludes_photos;
     }
 
-    fn excluded(&self) -> Option<PathBuf> {
+    pub(super) fn excluded(&self) -> Option<PathBuf> {
         self.excludes_photos.then(|| self.top.join("home/Photos"))
     }
 

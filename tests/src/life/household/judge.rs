@@ -41,6 +41,8 @@ pub(super) struct Judge {
     pub(super) stored: BTreeMap<PathBuf, Version>,
     /// Versions that were stored and are gone, each with the day on which a backup first lacked it.
     vanished: Vec<(PathBuf, Version, u32)>,
+    /// Versions that were stored, and still existed when they were excluded.
+    excluded: Vec<Version>,
     /// The first day of each gap that the last backup has.
     lacking_since: BTreeMap<PathBuf, u32>,
     /// The last day with each trouble, and the last with a wrong clock.
@@ -92,7 +94,7 @@ impl Judge {
         let day = self.day;
         self.troubled.extend(folder.troubles.keys().map(|trouble| (*trouble, day)));
         self.wrong_clock_on = is_clock_wrong.then_some(day).or(self.wrong_clock_on);
-        if self.stored.values().filter(|version| folder.has_lost(version)).count() >= MANY {
+        if self.stored.values().chain(&self.excluded).filter(|version| folder.has_lost(version)).count() >= MANY {
             self.loss_seen_on = Some(day);
         }
         let within = |days: u32, on: Option<u32>| on.is_some_and(|on| day <= on + days);
@@ -159,7 +161,11 @@ impl Judge {
         self.year.judged.0 += (before.files.len() + before.databases.len()) as u64;
         self.judge_gaps(folder, &lacking, &answer, &field(status, "gaps"));
         self.count_crowded_days(folder, &field(status, "gaps"));
+        self.excluded.retain(|_| folder.excluded().is_some());
         for (path, version) in std::mem::replace(&mut self.stored, stored) {
+            if folder.excluded().is_some_and(|excluded| path.starts_with(excluded)) && !folder.has_lost(&version) {
+                self.excluded.push(version);
+            }
             if before.lacks(&version) && self.stored.get(&path) != Some(&version) {
                 self.vanished.push((path, version, self.day));
             }

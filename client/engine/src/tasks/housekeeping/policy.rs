@@ -4,6 +4,7 @@
 //!
 //! - Its wish only lengthens the rule, for that backup and all before it. Its `--thin on` speaks for no earlier backup.
 //! - Its backups age from the time at which this computer first saw them, whatever their dates are.
+//! - An exclusion raises no alarm, so the last backup before one stays for good, as after a change of the folders.
 //! - None of them goes early for room, and none goes after the guest was revoked.
 
 #[cfg(test)]
@@ -87,6 +88,8 @@ pub(super) struct Candidate {
     pub(super) series: usize,
     pub(super) place: usize,
     pub(super) protected: Protected,
+    /// A thief may have made the next backup.
+    pub(super) is_doubted: bool,
 }
 
 /// The result of [`ThinningTerms::propose`].
@@ -134,7 +137,8 @@ impl ThinningTerms<'_> {
                 if backup.wish.thinning == Consent::Given && !backup.is_witness {
                     let later = series[place..].iter().find(|it| time_ms(it) != time_ms(backup)).unwrap_or(next);
                     let protected = if is_kept { Protected::OwnFiles } else { self.protected(backup, later) };
-                    proposal.candidates.push(Candidate { series: proposal.series.len(), place, protected });
+                    let is_doubted = self.doubts(listed);
+                    proposal.candidates.push(Candidate { series: proposal.series.len(), place, protected, is_doubted });
                 }
             }
             proposal.series.push(series.iter().map(|it| it.listed).collect());

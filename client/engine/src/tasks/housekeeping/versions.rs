@@ -42,11 +42,15 @@ impl LastVersions<'_> {
             if thinned.gone.len() >= proposal.most || self.has_last_sound_version(kept, next, later).await? {
                 continue;
             }
+            // The warning that deleted files go early is not about excluded ones.
+            let keeps_excluded = candidate.is_doubted || candidate.protected == Protected::GivenUpForRoom;
+            if keeps_excluded && self.has_excluded_files(kept, next).await? {
+                continue;
+            }
             let is_needed = match candidate.protected {
                 Protected::Nothing => false,
                 Protected::OwnFiles if self.has_own_files(kept, next).await? => continue,
                 Protected::OwnFiles => false,
-                Protected::GivenUpForRoom if self.has_excluded_files(kept, next).await? => continue,
                 Protected::VanishedFiles | Protected::GivenUpForRoom => {
                     let previous = series[..candidate.place].last();
                     let pair = BackupPair {
@@ -125,7 +129,7 @@ impl LastVersions<'_> {
         Ok(false)
     }
 
-    /// Whether the next backup has excluded files of this one. The warning that deleted files go early is not about them.
+    /// Whether the next backup has excluded files of this one.
     async fn has_excluded_files(&self, kept: &ListedSnapshot, next: &ListedSnapshot) -> Result<bool, SessionError> {
         let older = self.reader(kept);
         let mut coverage = Coverage::of(&next.snapshot, self.reader(next));

@@ -13,7 +13,7 @@ use crate::tasks::TaskError;
 const LOSSES: usize = 90;
 
 /// Most backups that one run compares: of this computer, and of each other. Another may back up every hour.
-const COMPARED: usize = 5;
+const COMPARED: usize = 8;
 const COMPARED_OF_OTHER: usize = 100;
 
 /// Most backups of other computers that are watched, in equal shares. Each takes 33 bytes of the agent's journal.

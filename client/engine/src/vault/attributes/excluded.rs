@@ -2,7 +2,7 @@
 //!
 //! Layout: FORMAT.md, "Excluded names".
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -38,19 +38,22 @@ impl ExcludedNames {
         Self(Bytes::copy_from_slice(&hash(WILDCARD)))
     }
 
-    /// If the `excluded` names are too many, an extension that no `included` name has stands for its names.
-    pub(crate) fn new<'a>(excluded: &[impl AsRef<[u8]>], included: impl Iterator<Item = &'a [u8]>) -> Self {
-        let mut hashes = BTreeSet::new();
-        if excluded.len() <= LIMIT {
-            hashes.extend(excluded.iter().map(|name| hash(name.as_ref())));
-        } else {
-            let included: HashSet<_> = included.filter_map(extension).collect();
-            hashes.extend(excluded.iter().map(|name| match extension(name.as_ref()) {
-                Some(extension) if !included.contains(extension) => hash_of_extension(extension),
-                _ => hash(name.as_ref()),
-            }));
-        }
+    /// If the names are too many, an extension stands for its names, provided that a rule `excludes_extension` as such.
+    pub(crate) fn new(names: &[impl AsRef<[u8]>], excludes_extension: impl Fn(&[u8]) -> bool) -> Self {
+        let hash_of = |name: &[u8]| match extension(name) {
+            Some(extension) if names.len() > LIMIT && excludes_extension(extension) => hash_of_extension(extension),
+            _ => hash(name),
+        };
+        let hashes = BTreeSet::from_iter(names.iter().map(|name| hash_of(name.as_ref())));
         Self(hashes.into_iter().take(LIMIT).flatten().collect())
+    }
+
+    fn has(&self, hash: NameHash) -> bool {
+        self.0.as_chunks().0.binary_search(&hash).is_ok()
+    }
+
+    pub(crate) fn is_subset(&self, other: &Self) -> bool {
+        self.0.as_chunks().0.iter().all(|hash| other.has(*hash))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -58,9 +61,8 @@ impl ExcludedNames {
     }
 
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
-        let has = |hash: NameHash| self.0.as_chunks().0.binary_search(&hash).is_ok();
-        !self.is_empty()
-            && (has(hash(name)) || has(hash(WILDCARD)) || extension(name).is_some_and(|it| has(hash_of_extension(it))))
+        let has_extension = || extension(name).is_some_and(|extension| self.has(hash_of_extension(extension)));
+        !self.is_empty() && (self.has(hash(name)) || self.has(hash(WILDCARD)) || has_extension())
     }
 }
 
@@ -74,18 +76,18 @@ mod tests {
         let start = |name: &str| blake3::hash(name.as_bytes()).as_bytes()[..4].to_vec();
         let mut expected = [start("b"), start("a")];
         expected.sort();
-        assert_eq!(ExcludedNames::new(&["a", "b"], std::iter::empty()).0, expected.concat());
+        assert_eq!(ExcludedNames::new(&["a", "b"], |_| true).0, expected.concat());
         assert_eq!(ExcludedNames::all().0, start("/"));
         assert!(ExcludedNames::all().contains(b"any") && !ExcludedNames::default().contains(b"any"));
     }
 
     #[test]
-    fn an_extension_stands_for_many_names_unless_an_included_file_has_it() {
+    fn an_extension_stands_for_many_names_only_if_all_such_names_are_excluded() {
         let names = Vec::from_iter((0..3000).map(|number| format!("{number}.raw")));
-        let by_pattern = ExcludedNames::new(&names, [&b"1.jpg"[..]].into_iter());
+        let by_pattern = ExcludedNames::new(&names, |extension| extension == b".raw");
         assert!(names.iter().all(|name| by_pattern.contains(name.as_bytes())));
         assert!(!by_pattern.contains(b"2.jpg"));
-        let by_size = ExcludedNames::new(&names, [&b"small.raw"[..]].into_iter());
+        let by_size = ExcludedNames::new(&names, |_| false);
         assert!(!by_size.contains(b"deleted.raw"));
         assert_eq!(by_size.0.len(), 4 * LIMIT);
     }

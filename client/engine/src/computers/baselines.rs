@@ -1,0 +1,148 @@
+//! Chooses the earlier backups with which a new one is compared, so that each file meets the last backup that covered
+//! it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::coverage::Coverage;
+use super::{CURRENT_MS, VANISHED_MS};
+use crate::session::{ListedSnapshot, Reader, SessionError};
+use crate::vault::attributes::{ExcludedNames, Provenance};
+use crate::vault::path::{self, is_within};
+
+/// Most further backups that are compared for one folder, for each of the two reasons.
+const FURTHER: usize = 8;
+
+/// Most folders with changed exclusions that are followed back through the earlier backups.
+const FOLLOWED: usize = 1000;
+
+pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
+    listed.snapshot.paths.iter().any(|path| path.starts_with(b"/") && is_within(folder, path))
+}
+
+/// The indexes of the `earlier` backups with which a selected folder is compared, the newest first.
+///
+/// That is the last backup of the whole folder. If there is no current one, the selection has been widened, and the
+/// current backups of the folder's parts come before it.
+pub(super) fn by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
+    let whole = earlier.iter().rposition(|listed| has_folder(listed, folder));
+    let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
+    let is_current = |index: &usize| earlier[*index].snapshot.time_ms.saturating_add(CURRENT_MS) >= last_ms;
+    let mut found = Vec::new();
+    if !whole.as_ref().is_some_and(is_current) {
+        let mut seen = BTreeSet::new();
+        let has_part = |index: &usize| {
+            let paths = &earlier[*index].snapshot.paths;
+            paths.iter().any(|path| path.starts_with(b"/") && is_within(path, folder)) && seen.insert(paths)
+        };
+        found.extend((0..earlier.len()).rev().take_while(is_current).filter(has_part).take(FURTHER));
+    }
+    found.extend(whole);
+    found
+}
+
+/// A folder in which a new backup no longer excludes all that the last one did.
+pub(super) struct ReopenedFolder {
+    key: Bytes,
+    /// What the last backup excluded.
+    excluded: ExcludedNames,
+}
+
+/// Those below the selected `folders`.
+pub(super) async fn reopened_folders(
+    last: &Reader,
+    new: &Reader,
+    folders: &[Bytes],
+) -> Result<Vec<ReopenedFolder>, SessionError> {
+    let mut reopened = Vec::new();
+    let mut differences = last.differences(new);
+    while reopened.len() < FOLLOWED
+        && let Some(difference) = differences.next().await?
+    {
+        let [before, now] = [&difference.left, &difference.right]
+            .map(|it| it.as_ref().map(Provenance::of).unwrap_or_default().excluded);
+        if !before.is_subset(&now) && folders.iter().any(|folder| is_within(&difference.key, folder)) {
+            reopened.push(ReopenedFolder { key: difference.key, excluded: before });
+        }
+    }
+    Ok(reopened)
+}
+
+/// The indexes of the last `earlier` backups that have what the `reopened` folders have excluded since, and what the new
+/// backup with this `coverage` covers again.
+pub(super) async fn before_exclusions(
+    earlier: &[&ListedSnapshot],
+    reader: impl Fn(&ListedSnapshot) -> Reader,
+    reopened: &[ReopenedFolder],
+    coverage: &mut Coverage,
+) -> Result<BTreeSet<usize>, SessionError> {
+    let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
+    let mut found = BTreeSet::new();
+    for folder in reopened {
+        let mut searched = folder.excluded.clone();
+        for (index, listed) in earlier.iter().enumerate().rev().filter(|(_, it)| has_folder(it, &folder.key)) {
+            if found.len() == FURTHER || listed.snapshot.time_ms.saturating_add(VANISHED_MS) < last_ms {
+                break;
+            }
+            let reader = reader(listed);
+            let Some(entry) = reader.get(&folder.key).await? else { break };
+            let excluded = Provenance::of(&entry).excluded;
+            if std::mem::replace(&mut searched, excluded) == searched {
+                continue;
+            }
+            if has_reopened_child(&reader, folder, coverage).await? {
+                found.insert(index);
+                break;
+            }
+            if searched.is_empty() {
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+async fn has_reopened_child(
+    reader: &Reader,
+    folder: &ReopenedFolder,
+    coverage: &mut Coverage,
+) -> Result<bool, SessionError> {
+    let mut children = reader.list(&folder.key)?;
+    while let Some(child) = children.next().await? {
+        if folder.excluded.contains(path::name(&child.key)) && coverage.covers(&child.key).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::computers::DAY_MS;
+    use crate::vault::snapshot::Snapshot;
+
+    /// Each earlier backup has its day and its paths.
+    fn compared(earlier: &[(u64, &str)], folder: &str) -> Vec<usize> {
+        let listed = Vec::from_iter(earlier.iter().map(|(day, list)| {
+            let paths = list.split(' ').map(|path| Bytes::from(path.to_owned())).collect();
+            let snapshot = Snapshot { paths, time_ms: day * DAY_MS, ..Snapshot::default() };
+            ListedSnapshot { id: String::new(), key: Bytes::new(), snapshot, by: None }
+        }));
+        by_paths(&Vec::from_iter(&listed), folder.as_bytes())
+    }
+
+    #[test]
+    fn a_folder_is_compared_with_its_last_whole_backup() {
+        assert_eq!(compared(&[(0, "/h"), (1, "/h /m")], "/h/a"), [1]);
+        assert_eq!(compared(&[(0, "/h"), (1, "/h/a")], "/h"), [0]);
+        assert_eq!(compared(&[(0, "/ha"), (1, "h")], "/h"), [0; 0]);
+    }
+
+    #[test]
+    fn a_widened_selection_is_compared_with_its_current_parts() {
+        assert_eq!(compared(&[(0, "/h/once"), (20, "/h/a /h/b"), (21, "/h/a /h/b")], "/h"), [2]);
+        assert_eq!(compared(&[(0, "/h"), (20, "/h/a"), (21, "/h/b")], "/h"), [2, 1, 0]);
+    }
+}
