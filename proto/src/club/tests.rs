@@ -381,6 +381,20 @@ fn with_single_copies(signed: &SignedClub, gigabytes: u64, heard: Range<usize>) 
 }
 
 #[test]
+fn unevenly_spread_data_is_no_free_space_for_a_recode() {
+    let signed = SignedClub::of(&[1000, 500, 500]);
+    let free_after_recode = |gigabytes: u64| {
+        let club = with_single_copies(&signed, gigabytes, 0..3);
+        let own = club.members.iter().find(|member| member.account.vaults.contains(&vault(0))).unwrap();
+        (club.lasting_share(&vault(0)) - own.account.taken_bytes, own.account.taken_bytes)
+    };
+    let (free_before, counted_before) = free_after_recode(100);
+    let (free, counted) = free_after_recode(200);
+    assert!(counted - counted_before < 50 * GB, "the account must ignore most of the new data");
+    assert_eq!(free_before - free, 100 * GB);
+}
+
+#[test]
 fn data_that_only_one_machine_holds_counts_when_a_third_joins() {
     for (stored, third, expected) in [(200, 300, "1+1"), (200, 100, "1+1"), (150, 500, "1+1"), (80, 500, "1+2")] {
         let mut signed = SignedClub::of(&[1000, 500]);

@@ -153,7 +153,7 @@ impl Session {
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
         let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());
-        let lasting = if is_charged_twice { self.lasting_share(&nodes) } else { u64::MAX };
+        let lasting = if is_charged_twice { self.club_by(&nodes).lasting_share(&self.vault_id()) } else { u64::MAX };
         // Stripes from a club of two name a third copy. Repair adds that once a third machine has joined.
         let has_newcomer = table.members().any(|record| !self.cluster().members().is_vetted(&record.node()));
         let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
@@ -172,16 +172,6 @@ impl Session {
         let members = self.cluster().members();
         let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
         Club::clone(&members.club()).with_reports(&members.view().table, reports)
-    }
-
-    /// The bytes of shards that this vault's member can count on, without borrowing, less its doubted bytes. A recode
-    /// spreads data evenly, so those are charged afterwards.
-    fn lasting_share(&self, nodes: &[NodeStatus]) -> u64 {
-        let club = self.club_by(nodes);
-        let own = club.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(&self.vault_id()));
-        let files = own.and_then(|member| member.room_before).unwrap_or(0);
-        let share = (files / club.scheme().k() as u64).saturating_mul(club.scheme().n() as u64);
-        share.saturating_sub(club.doubted_bytes(&self.vault_id()))
     }
 
     /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
