@@ -69,8 +69,8 @@ pub(super) async fn reopened_folders(
     Ok(reopened)
 }
 
-/// The indexes of the last `earlier` backups that have what the `reopened` folders have excluded since, and what the new
-/// backup with this `coverage` covers again.
+/// The indexes of the last `earlier` backups from before the exclusions that have ended in the `reopened` folders. The
+/// `coverage` is that of the new backup.
 pub(super) async fn before_exclusions(
     earlier: &[&ListedSnapshot],
     reader: impl Fn(&ListedSnapshot) -> Reader,
