@@ -181,13 +181,18 @@ impl Club {
         Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
     }
 
-    /// The bytes that a member's account leaves out, because a few nodes report far more than the others. The account
-    /// includes them again once the data is spread evenly.
+    /// The bytes of shards that a vault's member can count on without borrowing, once its data is spread evenly.
+    ///
+    /// Its account leaves bytes out while a few nodes report far more than the others. After a recode, those count too.
     #[doc(hidden)]
     #[must_use]
-    pub fn doubted_bytes(&self, vault: &VaultId) -> u64 {
+    pub fn lasting_share(&self, vault: &VaultId) -> u64 {
+        let foreseen = self.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
+        let files = foreseen.and_then(|member| member.room_before).unwrap_or(0);
+        let share = (files / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
-        member.map_or(0, |member| (member.reported() as u64).saturating_sub(member.account.taken_bytes))
+        let uncounted = member.map_or(0, |it| (it.reported() as u64).saturating_sub(it.account.taken_bytes));
+        share.saturating_sub(uncounted)
     }
 
     /// The machines that can invite.
