@@ -70,7 +70,7 @@ case_rot_is_not_stored_after_a_rename_or_a_chmod() {
     vault
     plugs old disk
     mkdir disk/{Unsorted,Family,Sound}
-    { head -c 50k /dev/urandom && printf WEAK-SECTOR && head -c 50k /dev/urandom; } >sound
+    { head -c 50k /dev/urandom; printf WEAK-SECTOR; head -c 50k /dev/urandom; } >sound
     tee disk/{Unsorted/a,Family/b,Family/c,Family/d}.jpg <sound >/dev/null
     for path in {1..100}; do echo "$path" >"disk/Sound/$path"; done
     touch -d 2015-06-01 disk/*/*
