@@ -184,7 +184,11 @@ case_it_follows_a_linked_folder_and_the_exclusion_ends_with_the_file() {
     rm disk/papers/scan
     potluck run "$nightly"
     echo will >disk/papers/scan
-    potluck forget --erase f/papers/letter
+    potluck forget --erase disk/papers/letter
+    ends 3 potluck ls --snapshot "$(potluck snapshots --json | field id | head -1)" "$here/f/papers/letter"
+    mv disk/papers away
+    potluck run "$nightly"
+    mv away disk/papers
     echo edited >saved
     mv saved disk/papers/letter
     potluck run "$nightly"

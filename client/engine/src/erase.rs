@@ -35,12 +35,17 @@ use crate::tasks::prune::{Prune, PruneOptions};
 use crate::tasks::{Notice, Observer, TaskError, waiting};
 use crate::vault::snapshot::Snapshot;
 
+/// Most lists of folders whose last backups are searched for links.
+const LINK_LISTS: usize = 8;
+
 /// What to erase.
 pub struct Erasure {
     target: Target,
     reach: Reach,
-    /// The same file under the paths that it has when the links above it are followed.
+    /// The same file under the other paths that links give it.
     aliases: Vec<Self>,
+    /// The index of the alias without links, if the path itself has one.
+    real: Option<usize>,
 }
 
 /// Where a path is erased.
@@ -163,29 +168,52 @@ fn refuse<T>(why: &str) -> Result<T, TaskError> {
 impl Erasure {
     /// `path` is in the form of a snapshot's paths.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
-        Ok(Self { target: Target::of(path)?, reach: host.map_or(Reach::Everywhere, Reach::Host), aliases: Vec::new() })
+        Ok(Self {
+            target: Target::of(path)?,
+            reach: host.map_or(Reach::Everywhere, Reach::Host),
+            aliases: Vec::new(),
+            real: None,
+        })
     }
 
-    /// Also erases the paths to which the links above the path lead on this computer. Those links say nothing about the
-    /// backups of another computer, so this changes nothing if one is named.
-    pub fn following_links(mut self, session: &Session) -> Result<Self, TaskError> {
+    /// Also erases the paths to which the links above the path lead on this computer, and those that lead to it through
+    /// a link in its last backups. Links say nothing about the backups of another computer, so this changes nothing if
+    /// one is named.
+    pub async fn following_links(mut self, session: &Session, state: &State) -> Result<Self, TaskError> {
         if let Reach::Host(host) = &self.reach
             && !same_name(host, session.host())
             && !hosts::is_noted(session, host)
         {
             return Ok(self);
         }
-        for alias in names::local(self.target.file()).map(|path| aliases::of(&path)).unwrap_or_default() {
-            let target = Target::of(&names::stored(&alias))?;
-            self.aliases.push(Self { target, reach: self.reach.clone(), aliases: Vec::new() });
+        let Some(typed) = names::local(self.target.file()) else { return Ok(self) };
+        let mut paths = aliases::of(&typed);
+        let real = paths.last().unwrap_or(&typed).clone();
+        let devices = own_devices(session);
+        let mut lists = BTreeSet::new();
+        let snapshots = session.snapshots(state).await?;
+        for listed in snapshots.iter().rev().filter(|it| signer_of(it).is_some_and(|by| devices.contains(&by))) {
+            if !listed.snapshot.complete || lists.len() == LINK_LISTS || !lists.insert(&listed.snapshot.paths) {
+                continue;
+            }
+            let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
+            for path in aliases::through_stored_links(&reader, &real).await? {
+                if path != typed && !paths.contains(&path) {
+                    paths.push(path);
+                }
+            }
         }
+        for path in paths {
+            self.aliases.push(Self { reach: self.reach.clone(), ..Self::of(&names::stored(&path), None)? });
+        }
+        self.real = self.aliases.iter().position(|alias| names::local(alias.target.file()).as_ref() == Some(&real));
         Ok(self)
     }
 
     /// The path at which a backup of this computer would find the file now, in the form of a snapshot's paths.
     #[must_use]
     pub fn real_path(&self) -> Vec<u8> {
-        self.aliases.last().unwrap_or(self).target.path()
+        self.real.map_or(self, |index| &self.aliases[index]).target.path()
     }
 
     fn with_aliases(&self) -> impl Iterator<Item = &Self> {
@@ -330,7 +358,7 @@ impl Erasure {
         for erasure in self.with_aliases() {
             let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
             for copy in &preview.conflict_copies {
-                let copy = Self { target: Target::of(copy)?, reach: Reach::LiveFiles, aliases: Vec::new() };
+                let copy = Self { target: Target::of(copy)?, reach: Reach::LiveFiles, aliases: Vec::new(), real: None };
                 Box::pin(copy.rewrite_path(session, observer)).await?;
             }
             contents.push(preview.contents);

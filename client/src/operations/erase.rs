@@ -40,8 +40,9 @@ pub(crate) struct Erasing<'a> {
 
 impl<'a> Erasing<'a> {
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
-        let erasure = Erasure::of(path, host.clone())?.following_links(session)?;
+        let erasure = Erasure::of(path, host.clone())?;
         let state = session.state().await?;
+        let erasure = Box::pin(erasure.following_links(session, &state)).await?;
         let preview = Box::pin(erasure.preview(session, &state)).await?;
         #[cfg(unix)]
         let preview = {

@@ -5,9 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use potluck_proto::os::canonical;
 
 use crate::archive::paths::without_dots;
+use crate::os::names;
+use crate::session::{Reader, SessionError};
+use crate::vault::entry::{Content, Kind};
 
 /// Most links that are followed, as on Linux.
 const LINKS_LIMIT: usize = 40;
@@ -37,6 +41,25 @@ pub(super) fn of(path: &Path) -> Vec<PathBuf> {
         aliases.push(next);
     }
     aliases
+}
+
+/// The paths that lead to a `real` one through a link which a backup has, and which still leads there.
+pub(super) async fn through_stored_links(backup: &Reader, real: &Path) -> Result<Vec<PathBuf>, SessionError> {
+    let mut aliases = Vec::new();
+    let mut scan = backup.scan(Bytes::new());
+    while aliases.len() < LINKS_LIMIT
+        && let Some((key, entry)) = scan.next().await?
+    {
+        let (Kind::Symlink, Content::Inline(target)) = (entry.kind, &entry.content) else { continue };
+        let Some(link) = names::local(&key) else { continue };
+        let target = without_dots(&link.with_file_name("").join(names::holdable(target)));
+        if let Ok(rest) = real.strip_prefix(target)
+            && of(&link.join(rest)).last().is_some_and(|last| last == real)
+        {
+            aliases.push(link.join(rest));
+        }
+    }
+    Ok(aliases)
 }
 
 #[cfg(unix)]

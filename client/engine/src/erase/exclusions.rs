@@ -5,6 +5,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_proto::os::canonical;
+
 use super::rewriting::Target;
 use crate::archive::local::is_mount_point;
 use crate::computers::facts::lineage_of;
@@ -73,10 +75,17 @@ fn is_gone(path: &Path, gaps: &[Gap]) -> bool {
     !is_unseen && lstat(path).is_err_and(|why| why.kind() == io::ErrorKind::NotFound)
 }
 
-/// Whether nothing is left of an erased path. An absent disk proves nothing.
-fn is_deleted(erased: &ErasedPath, gaps: &[Gap]) -> bool {
+/// Whether nothing is left of an erased path. Only a backup of the selected `folders` that has read the path's folder
+/// can tell: a disk may be absent, and a folder that has been moved away may come back.
+fn is_deleted(erased: &ErasedPath, folders: &[PathBuf], gaps: &[Gap]) -> bool {
     let own_path = names::local(erased.path.trim_start_matches('/').as_bytes());
+    let is_selected = |above: &Path| {
+        let real = canonical(above).unwrap_or_else(|_| above.into());
+        folders.iter().any(|folder| above.starts_with(folder) || real.starts_with(folder))
+    };
+    let was_read = |path: &PathBuf| path.parent().is_some_and(|above| above.is_dir() && is_selected(above));
     erased.mount_point.as_deref().is_none_or(is_mount_point)
+        && erased.excluded.iter().any(was_read)
         && erased.excluded.iter().chain(&own_path).all(|path| is_gone(path, gaps))
 }
 
@@ -108,7 +117,12 @@ fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> 
 /// Ends the exclusions of the erased paths that have been deleted, and returns those paths. Call it after a complete
 /// nightly backup, with all of its `gaps`.
 pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>> {
-    let ended = end_exclusions(vault, |erased| is_deleted(erased, gaps))?;
+    if Choices::of(vault).erased.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut folders = Profile::nightly(vault).and_then(|profile| profile.folders()).map_err(io::Error::other)?;
+    folders.extend(Vec::from_iter(folders.iter().flat_map(|folder| canonical(folder))));
+    let ended = end_exclusions(vault, |erased| is_deleted(erased, &folders, gaps))?;
     let paths = Vec::from_iter(ended.iter().flat_map(|erased| erased.excluded.iter().cloned()));
     if !paths.is_empty() {
         SelectionLog::note_deleted(vault, &paths)?;
