@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use self::lock::Lock;
 use self::parent::find_parent;
-use self::pass::{Pass, Work};
+use self::pass::{LastNightly, Pass, Work};
 use self::related::Related;
 use self::relatives::Relatives;
 use self::screened::is_screened;
@@ -242,6 +242,9 @@ impl<'a> Backup<'a> {
             writer.avoid_lost(pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
         pass.earlier_gaps = session.gaps(writer.base(), &parent).await;
+        if self.setup.is_some() {
+            pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &kept, &parent)).await;
+        }
         pass.rechecks.follow(&parent, &pass.earlier_gaps);
         reporter.report(Event::Stoppable);
         let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };

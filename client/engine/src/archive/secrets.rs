@@ -105,7 +105,9 @@ impl Secrets {
         {
             return Some(secret);
         }
+        // A shell's `>>` appends ASCII to a file in any encoding.
         self.in_text(decoded.as_str())
+            .or_else(|| if decoded.as_str().as_bytes() == bytes { None } else { self.in_words(bytes) })
     }
 
     fn by_title(&self, pdf: &str) -> Option<Secret> {
@@ -230,9 +232,10 @@ mod tests {
             let ((secret, own), (other_secret, other)) = (vault(number), vault(number + 100));
             let line = secret.words().join(" ");
             let sheet = RecoverySheet { secret, cluster: own.cluster, nodes: Vec::new() }.to_string();
+            let appended = [b"\xff\xfea\0\n\0", line.as_bytes(), b"\n"].concat();
             let wide = [0xfeff].into_iter().chain(sheet.encode_utf16()).flat_map(u16::to_le_bytes).collect();
             let in_notes = format!("bank: 1234\npotluck key: {}, keep safe", line.to_uppercase());
-            for bytes in [sheet.into_bytes(), wide, in_notes.into_bytes()] {
+            for bytes in [sheet.into_bytes(), wide, in_notes.into_bytes(), appended] {
                 assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(Secret::Words), None));
             }
             let both = format!("{}\n{line}", other_secret.words().join(" "));

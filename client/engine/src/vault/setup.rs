@@ -43,7 +43,7 @@ impl Trail {
         self.0.drain(..self.0.len().saturating_sub(Self::LIMIT));
     }
 
-    fn has(&self, time_ms: u64) -> bool {
+    pub(crate) fn has(&self, time_ms: u64) -> bool {
         self.0.contains(&time_ms)
     }
 

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use self::gaps::{Lacking, is_scratch};
 use self::half_sent::HalfSentFiles;
+pub(super) use self::omissions::LastNightly;
 use self::room::Room;
 use self::versions::ContentSource;
 use self::withheld::WithheldFile;
@@ -108,6 +109,7 @@ pub(super) struct Pass<'a> {
     links: Links<'a>,
     /// Those of the parent.
     pub(super) earlier_gaps: Gaps,
+    pub(super) last_nightly: Option<LastNightly>,
     choices: Choices,
     /// The record of the set-up, until the first folder has taken it.
     pub(super) setup: Option<Bytes>,
@@ -163,6 +165,7 @@ impl<'a> Pass<'a> {
             missing: Unread::default(),
             links: backup.source.links(),
             earlier_gaps: Gaps::default(),
+            last_nightly: None,
             choices: Choices::of(backup.session.folder()),
             setup: None,
             lacking: Vec::new(),

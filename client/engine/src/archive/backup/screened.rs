@@ -9,12 +9,20 @@ use super::Source;
 use crate::session::Session;
 use crate::vault::snapshot::Snapshot;
 
-/// Holds a time in milliseconds since 1970 as text, or nothing.
+/// Holds [`SEARCH_VERSION`] and a time in milliseconds since 1970 as text, or nothing.
 const FILE: &str = "screened";
+
+/// It changes when the search learns to find further secrets.
+const SEARCH_VERSION: &str = "2 ";
 
 fn since_ms(session: &Session) -> Option<u64> {
     let bytes = durable::read(&session.folder().path().join(FILE)).ok()??;
-    str::from_utf8(&bytes).ok()?.parse().ok().filter(|since_ms| *since_ms <= session.now_ms())
+    str::from_utf8(&bytes)
+        .ok()?
+        .strip_prefix(SEARCH_VERSION)?
+        .parse()
+        .ok()
+        .filter(|since_ms| *since_ms <= session.now_ms())
 }
 
 /// Notes the present time, unless an earlier one is noted. A file that is named inside a named folder is not searched,
@@ -23,7 +31,7 @@ pub(super) fn begin(session: &Session, source: &Source<'_>) {
     let note = match source.filter.nested.iter().any(|path| path.is_file()) {
         true => String::new(),
         false if since_ms(session).is_some() => return,
-        false => session.now_ms().to_string(),
+        false => format!("{SEARCH_VERSION}{}", session.now_ms()),
     };
     if let Err(error) = durable::replace(&session.folder().path().join(FILE), note.as_bytes()) {
         tracing::warn!(%error, "cannot note which backups were searched for secrets");

@@ -11,8 +11,9 @@ use crate::archive::walk::{Found, Walk, key_of};
 use crate::known_paths::{PathKind, comes_and_goes, is_precious};
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, NameBytes, names};
-use crate::session::{Omissions, Reader, SessionError};
-use crate::vault::gaps::{Gap, GapKind, is_within};
+use crate::session::{Lineage, ListedSnapshot, Omissions, Reader, Session, SessionError, State};
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
+use crate::vault::snapshot::Snapshot;
 
 /// A person's documents lie near the top of a project. Those of installed packages lie deeper.
 const LEVELS: usize = 2;
@@ -24,10 +25,13 @@ const NAMES: usize = 256;
 const PROJECT_MARKS: [&str; 2] = [".git", "pyvenv.cfg"];
 
 /// The other names at the top of a plain virtual environment, in lower case.
-const ENVIRONMENT_NAMES: [&str; 13] = [
+const ENVIRONMENT_NAMES: [&str; 16] = [
     "cachedir.tag",
     ".gitignore",
     ".lock",
+    ".project",
+    "pipx_metadata.json",
+    "uv-receipt.toml",
     ".ds_store",
     "bin",
     "etc",
@@ -68,6 +72,33 @@ fn stored_name(path: &Path) -> String {
     String::from_utf8_lossy(&names::stored(path)).into()
 }
 
+/// The nightly backup before this one, if a backup by hand has come between. That may have stored tagged folders.
+pub(in crate::archive::backup) struct LastNightly {
+    reader: Reader,
+    gaps: Gaps,
+}
+
+impl LastNightly {
+    /// `kept` are the snapshots of the `state`, sorted by time.
+    pub(in crate::archive::backup) async fn find(
+        session: &Session,
+        state: &State,
+        kept: &[ListedSnapshot],
+        parent: &Snapshot,
+    ) -> Option<Self> {
+        let trail = Lineage::of(session.folder()).trail;
+        let is_nightly =
+            |it: &&ListedSnapshot| it.snapshot.complete && session.trusts(it) && trail.has(it.snapshot.time_ms);
+        let last = &kept.iter().rfind(is_nightly)?.snapshot;
+        if last == parent {
+            return None;
+        }
+        // Without a readable record, the parent alone decides.
+        let gaps = session.recorded_gaps(state, last).await.ok()?.unwrap_or_default();
+        Some(Self { reader: session.reader(&state.at(last)).with_catalog(), gaps })
+    }
+}
+
 impl Pass<'_> {
     /// Records a gap if a tagged folder may be more than a cache. Returns true if its last version then stands in,
     /// which it does until the member accepts the gap.
@@ -80,9 +111,11 @@ impl Pass<'_> {
         if gap.accepted || comes_and_goes(&folder.key, b"") {
             return Ok(false);
         }
-        let earlier = self.earlier_gaps.all().iter().find(|it| it.kind == GapKind::Cache && it.path == gap.path);
-        let was_remarked = earlier.is_some_and(|it| it.accepted);
-        let had_stand_in = earlier.is_some_and(|it| it.stand_ins > 0);
+        let is_earlier = |it: &&Gap| it.kind == GapKind::Cache && it.path == gap.path;
+        let nightly_gaps = self.last_nightly.iter().flat_map(|nightly| nightly.gaps.all());
+        let earlier = Vec::from_iter(self.earlier_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
+        let was_remarked = earlier.iter().any(|it| it.accepted);
+        let had_stand_in = earlier.iter().any(|it| it.stand_ins > 0);
         if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
             parent.missing.add(&folder.path);
             self.lacks(GapKind::Cache, &folder.path, None);
@@ -96,12 +129,17 @@ impl Pass<'_> {
         Ok(false)
     }
 
-    /// Whether the last backup of a folder has files in it, and no tag.
+    /// Whether the last backup of a folder, or the last nightly one, has files in it and no tag.
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
         let newer = self.related.newest(key, parent.get(key).await?.is_some()).await;
         let last = newer.map_or(parent, |(reader, _)| reader);
         let tag = [key, CACHE_FILE.as_bytes()].concat();
-        Ok(last.get(&tag).await?.is_none() && last.size_below(key).await? > 0)
+        for reader in [last].into_iter().chain(self.last_nightly.as_ref().map(|nightly| &nightly.reader)) {
+            if reader.get(&tag).await?.is_none() && reader.size_below(key).await? > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Records a gap for each path that is excluded since it was erased, but was created after that. It may be another
@@ -152,7 +190,7 @@ mod tests {
         for (names, is_project) in [
             ("debug release .rustc_info.json", false),
             ("pyvenv.cfg bin lib lib64 .gitignore", false),
-            ("pyvenv.cfg Scripts Lib", false),
+            ("pyvenv.cfg Scripts Lib uv-receipt.toml", false),
             (".git", false),
             ("pyvenv.cfg bin lib thesis.py", true),
             (".git lib", true),

@@ -32,16 +32,23 @@ pub(super) struct WithheldFile {
     pub(super) secret: Secret,
 }
 
-/// Whether this token is a word's number, a group of the cluster's id, a node with its addresses, or a device token.
-fn is_sheet_detail(token: &str) -> bool {
-    let is_number = token.len() <= 2 && token.bytes().all(|byte| byte.is_ascii_digit());
-    let is_id_group = token.len() == ID_GROUP_LEN && token.bytes().all(|byte| byte.is_ascii_hexdigit());
+/// The first line of a sheet that Potluck has printed begins so.
+const SHEET_HEADING: &str = "# Potluck ";
+
+/// Whether this token is a word's number, a node with its addresses, or a device token.
+fn is_key_detail(token: &str) -> bool {
+    let is_number =
+        token.is_empty() || token.parse().is_ok_and(|number: usize| token.len() <= 2 && number <= WORD_COUNT);
     let key = token.split('@').next().unwrap_or_default();
-    let is_key = key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    is_number || is_id_group || is_key
+    is_number || (key.len() >= KEY_TEXT_LEN && key.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
-/// Whether a file with a secret has anything else that its owner would miss. Comments and labels do not count.
+fn is_id_group(token: &str) -> bool {
+    token.len() == ID_GROUP_LEN && token.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether a file with a secret has anything else that its owner would miss. Labels do not count, and neither do the
+/// comments and the cluster's id on a printed sheet.
 fn has_other_text(bytes: &[u8]) -> bool {
     // Potluck writes these forms itself, and nobody adds notes to them.
     if bytes.len() == KEY_LEN || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
@@ -49,14 +56,18 @@ fn has_other_text(bytes: &[u8]) -> bool {
     }
     let Ok(text) = Text::read(bytes, bytes.len() as u64) else { return true };
     let mut listed_words = 0;
-    for line in text.lines() {
+    let is_printed = text.as_str().is_ok_and(|text| text.trim_start().starts_with(SHEET_HEADING));
+    for line in text.all_lines() {
         let Ok(line) = line.as_str() else { return true };
+        if is_printed && line.starts_with('#') {
+            continue;
+        }
         let value = if line.ends_with(':') { "" } else { line.split_once(": ").map_or(line, |(_, value)| value) };
         for token in value.split_whitespace() {
             let token = Zeroizing::new(token.trim_matches(|letter: char| !letter.is_alphanumeric()).to_lowercase());
             if Language::English.find_word(&token).is_some() {
                 listed_words += 1;
-            } else if !is_sheet_detail(&token) {
+            } else if !(is_key_detail(&token) || is_printed && is_id_group(&token)) {
                 return true;
             }
         }
@@ -156,6 +167,9 @@ mod tests {
                 assert!(has_other_text(format!("{notes}\n{only_secret}").as_bytes()), "{notes}");
                 assert!(has_other_text(format!("{only_secret}\n{notes}").as_bytes()), "{notes}");
             }
+        }
+        for notes in ["# PIN 4711", "bank: 48151623", "alarm: 42"] {
+            assert!(has_other_text(format!("{notes}\n{words}").as_bytes()), "{notes}");
         }
     }
 }
