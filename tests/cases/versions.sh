@@ -136,6 +136,8 @@ case_a_built_in_name_counts_only_where_it_belongs_and_a_tagged_project_is_told()
     potluck backup f --exclude-caches
     night
     night
+    potluck backup f
+    night
     for folder in "${own[@]}" thesis; do stored "f/$folder/text"; done
     has_problem cache
     ends 3 potluck gaps
@@ -176,4 +178,19 @@ case_a_disk_without_an_identity_is_known_by_its_files() {
     touch share/strange
     ends 3 night
     same "$(stored share/Pictures/1.jpg)" photo
+}
+
+case_a_backup_by_hand_does_not_reopen_the_gap_of_an_unticked_folder() {
+    vault
+    mkdir Documents other
+    echo letter | tee Documents/letter >other/note
+    keeps f Documents
+    night
+    mv Documents Papers
+    night || true
+    ends 3 potluck gaps
+    keeps f Papers
+    night
+    potluck backup other
+    ends 0 potluck gaps
 }

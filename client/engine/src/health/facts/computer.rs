@@ -1,5 +1,6 @@
 //! The backups of the computer that asks, and what they lack.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::archive::hosts;
@@ -41,9 +42,18 @@ fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
 
 /// Whether the nightly backup has gone on with other folders, as when one was unticked, or its disk has another path.
 async fn is_former_list(session: &Session, state: &State, kept: &ListedSnapshot, own: &[&ListedSnapshot]) -> bool {
-    let Some(last) = own.last().filter(|last| last.snapshot.paths != kept.snapshot.paths) else { return false };
     let has_one_list = Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|it| it.backup().is_ok());
-    has_one_list && is_nightly(session, state, last).await && is_nightly(session, state, kept).await
+    if !has_one_list || !is_nightly(session, state, kept).await {
+        return false;
+    }
+    // Backups by hand may have followed the last nightly one.
+    let mut seen = BTreeSet::new();
+    for later in own.iter().rev().take_while(|later| later.snapshot.paths != kept.snapshot.paths) {
+        if seen.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
+            return true;
+        }
+    }
+    false
 }
 
 async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -> bool {
