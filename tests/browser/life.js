@@ -121,7 +121,7 @@ const tasks = {
     await go();
     await page.getByLabel("How much do you give").fill("1 kB");
     await go();
-    await screen("setup-said", "1 kB is too little: give at least 100 MB");
+    await screen("setup-said", "1 kB is too little: give at least 10 MB");
     assert.equal(await page.locator("#setup-body input:checked").count(), 0, "no other amount looks chosen");
     await page.getByLabel("How much do you give").fill("1 GB");
     await go();

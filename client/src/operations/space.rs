@@ -10,8 +10,8 @@ use crate::human;
 use crate::machine::MachineError;
 use crate::machine::join::{Join, JoinOptions};
 
-/// The smallest offer, in bytes. A node with less could hold only a few shards, so the unit is probably a slip.
-pub(crate) const LEAST_OFFER: u64 = 100_000_000;
+/// The smallest offer, in bytes. A node with less could hardly hold a shard, so the unit is probably a slip.
+pub(crate) const LEAST_OFFER: u64 = 10_000_000;
 
 /// Refuses an offer that is too small to be of use. A node may go on giving what it gives now.
 pub(crate) fn check_least(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, MachineError> {
