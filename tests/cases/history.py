@@ -29,6 +29,8 @@ assert {(it["computer"], it["own"]) for it in sources} == {("kate-pc", True)}, s
 assert sum(it["bytes"] for it in level["parts"]) + level["rest"] == computer["bytes"] > 0, level
 *hits, _ = call("search", part="letter", below="", deleted=False)
 assert len(hits) == 1, hits
+*films, _ = call("search", part="film", below="", deleted=False)
+assert [it["deleted"] for it in films] == [False], films
 
 old = next(it for it in sources if it["host"] == "cat-pc" and it["complete"])
 key = bytes.fromhex(hits[0]["key"]).replace(b"/kate/", b"/cat/")

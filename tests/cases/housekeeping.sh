@@ -216,6 +216,10 @@ case_latest_is_this_computers_own_backup_while_that_is_current() {
     same "$(laptop dump latest "$here/f/notes")" laptop
     laptop restore latest f/notes --target back --flat
     same "$(cat back/notes)" laptop
+    first=$(potluck snapshots --json | grep -m1 -oP '"id":"\K\w+')
+    potluck backup back --host other
+    potluck diff "$first" latest >changes
+    ends 1 grep back/notes changes
     schedules laptop
     passes 9
     works laptop
@@ -251,7 +255,8 @@ case_an_exclusion_is_no_loss_and_hides_none() {
 case_a_guests_last_backup_before_an_exclusion_stays() {
     begins
     schedules keys --thin on
-    guest second --thin on
+    guest second
+    sed -i 's/^thin = false/thin = true/' second/default/agent.toml
     works second
     echo 'exclude = ["file1*"]' >>second/default/nightly.toml
     works second second second second keys

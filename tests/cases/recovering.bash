@@ -82,6 +82,7 @@ cat_is_lost() {
     has cat Downloads/film 'not worth keeping'
     has cat .bashrc 'her own'
     joins cat --no-backup
+    [ -z "${HAD_FILM:-}" ] || backs_up cat
     sed -i "s|^exclude-path = \[|&\"$here/home/cat/Downloads\", |; 1i before = 'touch ~/ran'" home/cat/keys/default/nightly.toml
     at cat potluck agent set --every 4h
     sed -i 's|^webhook = .*|webhook = "http://127.0.0.1:9/hook"|' home/cat/keys/default/agent.toml

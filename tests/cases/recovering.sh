@@ -5,11 +5,12 @@ source "$cases/recovering.bash"
 case_one_command_brings_files_and_settings_into_a_home_of_another_name() {
     club
     install -d -o 65534 disk
-    cat_is_lost copy "$here/disk/c"
+    HAD_FILM=yes cat_is_lost copy "$here/disk/c"
     rm lost-cat/ran
     ends 0 at kate potluck recover --yes --sheet "$here/cat.txt"
     says 'cat-pc is shut out'
     says 'nightly.former.toml'
+    says 'Downloads was last backed up'
     kate_has_it_all
     ends 1 grep before home/kate/keys/default/nightly.toml
     ends 4 at kate potluck vault sheet

@@ -37,6 +37,11 @@ impl Coverage {
         Self { reader, roots: vec![Bytes::new()], last_folder: None, last_missing: None }
     }
 
+    /// Whether a key is among the backup's paths, excluded or not.
+    pub(crate) fn has_in_paths(&self, key: &[u8]) -> bool {
+        self.roots.iter().any(|root| path::is_within(key, root))
+    }
+
     /// Whether the backup would have a file with this key if that had existed.
     pub(crate) async fn covers(&mut self, key: &[u8]) -> Result<bool, SessionError> {
         let innermost = self.roots.iter().filter(|root| path::is_within(key, root)).max_by_key(|root| root.len());

@@ -184,7 +184,10 @@ fn loss_note(loss: &LargeLoss) -> Option<Message> {
 
 fn left_in_backup(name: &str, date: &str, id: &str) -> Message {
     let fact = format!("{name} was last backed up on {date}, and stays there");
-    Message::new(format!("{fact}. “Find files” has it."), format!("{fact}: 'potluck restore {id}' has it."))
+    Message::new(
+        format!("{fact}. “Find files” has it."),
+        format!("{fact}: 'potluck restore {id} --target FOLDER' has it."),
+    )
 }
 
 fn passed_over(newest: &str) -> Message {

@@ -207,19 +207,29 @@ enum Fate {
     Unknown,
 }
 
-/// `later` has the newest backup first. One that cannot be read there says nothing.
-async fn fate_of(current_key: &Bytes, later: &mut [(&Source, Coverage)]) -> Fate {
+/// The fate of a file that the backup `had_by` has. `later` has the newest backup first. One that cannot be read there
+/// says nothing.
+async fn fate_of(had_by: &Source, current_key: &Bytes, later: &mut [(&Source, Coverage)]) -> Fate {
+    let mut fate = Fate::Unknown;
     for (source, coverage) in later {
+        let is_same_computer = source.origin.as_ref().map(Arc::as_ptr) == had_by.origin.as_ref().map(Arc::as_ptr);
+        if fate == Fate::Deleted && !is_same_computer {
+            continue;
+        }
         let Some(key) = source.stored_key(current_key) else { continue };
-        if coverage.covers(&key).await.unwrap_or(false) {
-            match source.reader.get(&key).await {
-                Ok(Some(_)) => return Fate::Kept,
-                Ok(None) => return Fate::Deleted,
+        match coverage.covers(&key).await {
+            Ok(true) => match source.reader.get(&key).await {
+                Ok(Some(_)) if fate == Fate::Unknown => return Fate::Kept,
+                Ok(None) if !is_same_computer => fate = Fate::Deleted,
+                Ok(_) => return Fate::Deleted,
                 Err(_) => {}
-            }
+            },
+            // A recovery does not bring what was excluded, so the successor cannot have deleted that.
+            Ok(false) if fate == Fate::Deleted && coverage.has_in_paths(&key) => return Fate::Unknown,
+            Ok(false) | Err(_) => {}
         }
     }
-    Fate::Unknown
+    fate
 }
 
 /// Hands each matching path to `found` once, until that breaks off. Returns the parts that could not be read.
@@ -255,7 +265,7 @@ pub async fn search(
                     if seen.contains(&current) || is_above() {
                         continue;
                     }
-                    let fate = fate_of(&current, &mut later).await;
+                    let fate = fate_of(source, &current, &mut later).await;
                     let is_deleted = fate == Fate::Deleted;
                     if is_deleted || (fate == Fate::Unknown && !query.deleted) {
                         seen.insert(Bytes::copy_from_slice(&current));

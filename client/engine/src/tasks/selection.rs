@@ -141,9 +141,16 @@ pub fn pick_for<'k>(
 fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString]) -> Vec<ListedSnapshot> {
     let now_ms = session.now_ms();
     let devices = own_devices(session);
+    let table = session.cluster().members().table();
     let predecessors = session.folder().predecessors();
     let is_own = |listed: &ListedSnapshot| match signer_of(listed) {
-        Some(signer) => devices.contains(&signer),
+        Some(signer) if devices.contains(&signer) => true,
+        // This computer may have given up its key for the night.
+        Some(signer) => {
+            table.has_revoked(session.vault_id(), signer)
+                && session.owns(listed)
+                && listed.snapshot.host == session.host()
+        }
         None => hosts::is_noted(session, &listed.snapshot.host),
     };
     let is_inherited = |listed: &ListedSnapshot| {
@@ -165,10 +172,11 @@ fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString
         |listed: &ListedSnapshot| forms.iter().all(|forms| forms.iter().any(|path| covers(&listed.snapshot, path)));
     // A backup of only a part of the paths is no match for another computer's backup of the whole.
     let is_any_whole = kept.iter().any(covers_all);
-    let fits = |it: &ListedSnapshot| if is_any_whole { covers_all(it) } else { overlaps_all(&it.snapshot, &forms) };
     for is_made in [&is_own as &dyn Fn(&ListedSnapshot) -> bool, &is_inherited] {
-        let backups = Vec::from_iter(kept.iter().filter(|it| is_made(it) && fits(it)).cloned());
-        if backups.iter().filter_map(made_ms).any(|made_ms| made_ms >= current_since_ms) {
+        let backups =
+            Vec::from_iter(kept.iter().filter(|it| is_made(it) && overlaps_all(&it.snapshot, &forms)).cloned());
+        let fitting = backups.iter().filter(|it| !is_any_whole || covers_all(it));
+        if fitting.filter_map(made_ms).any(|made_ms| made_ms >= current_since_ms) {
             return backups;
         }
     }

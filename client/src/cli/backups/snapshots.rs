@@ -129,15 +129,25 @@ pub(crate) async fn tag(context: &Context<'_>, tag: Tag) -> anyhow::Result<ExitC
     Ok(ExitCode::Success)
 }
 
+/// Whether the computer that made the `old` backup has made the other one after it.
+fn is_later_backup(other: &ListedSnapshot, old: &ListedSnapshot) -> bool {
+    let [other, old] = [other, old].map(|listed| &listed.snapshot);
+    let is_same_computer = other.host == old.host || (old.device.is_some() && other.device == old.device);
+    is_same_computer && other.time_ms > old.time_ms && other.complete && !other.is_of_present_files()
+}
+
 pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
     let all = context.snapshots(&session, &state).await?;
-    let reader = |name: &str| {
-        let picked = pick(context.screen, &session, &all, name)?;
-        Ok::<_, anyhow::Error>(session.reader(&state.at(&picked.snapshot)))
-    };
-    let (old, new) = (reader(&diff.old)?, reader(&diff.new)?);
+    let old = pick(context.screen, &session, &all, &diff.old)?;
+    // Another computer's backup would show all of its files as changes.
+    let mut candidates = all.clone();
+    if diff.new == "latest" {
+        candidates.retain(|other| is_later_backup(other, old));
+    }
+    let new = pick(context.screen, &session, if candidates.is_empty() { &all } else { &candidates }, &diff.new)?;
+    let [old, new] = [old, new].map(|listed| session.reader(&state.at(&listed.snapshot)));
     let (mut differences, screen) = (old.differences(&new), context.screen);
     let mut unlisted = Unlisted::default();
     while !output::is_closed()

@@ -134,7 +134,9 @@ function card(entry, signal) {
     sight.observe(tile);
   }
   const where = entry.deleted !== undefined && entry.folder && `in ${entry.folder.split("/").at(-2)}`;
-  const about = [entry.deleted && "deleted", entry.forgotten && "kept only for some more days", (!isFolder || entry.size > 0) && size(entry.size), where].filter(Boolean).join(", ");
+  const computer = sourceOf(entry)?.computer;
+  const whose = entry.deleted !== undefined && computer && sources.some((it) => it.computer && it.computer !== computer) && `on ${computer}`;
+  const about = [entry.deleted && "deleted", entry.forgotten && "kept only for some more days", (!isFolder || entry.size > 0) && size(entry.size), where, whose].filter(Boolean).join(", ");
   const box = make("input", { type: "checkbox", ariaLabel: `Choose ${entry.name}` });
   box.onchange = () => {
     if (!chosen.delete(entry)) chosen.add(entry);
