@@ -128,6 +128,8 @@ case_a_founder_comes_back_with_the_clusters_key() {
 
     # The next time, the second paper turns up later.
     has_backup anna
+    # Her first backup may have begun before her computer had a node.
+    backs_up anna
     loses anna
     house annie
     at annie potluck recover --yes --sheet "$here/ann.txt" --at "$(outside bob)" --computer anna-pc 2>warning
