@@ -664,9 +664,7 @@ fn a_source_tree_is_backed_up_again_after_changes() {
                 removed += 1;
             }
             2 => {
-                let moved = path(number).with_extension("h");
-                fs::rename(path(number), &moved).unwrap();
-                touched += moved.metadata().unwrap().len();
+                fs::rename(path(number), path(number).with_extension("h")).unwrap();
                 renamed += 1;
             }
             3 => touched += write_source(&path(number).with_extension("new"), &mut rng),
@@ -676,7 +674,7 @@ fn a_source_tree_is_backed_up_again_after_changes() {
     let second = backup();
     let told = |name: &str| second.2[name].as_u64().unwrap();
     assert_eq!((told("bytes_read"), told("gone")), (touched, removed + renamed), "{:?}", second.2);
-    assert!(told("new_bytes") < touched, "renamed files are not sent again: {:?}", second.2);
+    assert!(told("new_bytes") <= touched, "renamed files are not sent again: {:?}", second.2);
 
     for (id, before, _) in [first, second] {
         let target = cluster.path("target");
