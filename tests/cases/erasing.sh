@@ -148,6 +148,7 @@ case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
     potluck run "$nightly"
     mv f/download f/passwords
     potluck run "$nightly"
+    potluck tag latest --add keep
     ends 0 potluck forget --erase f/passwords
     says 'same contents stay .*/f/download'
     never_says 'room is free|No other file'
@@ -158,6 +159,8 @@ case_an_earlier_place_is_named_and_an_undo_ends_the_exclusion() {
     potluck undelete --since "$(date -d yesterday +%F)"
     potluck run "$nightly"
     potluck dump latest "$here/f/passwords" | cmp - f/passwords
+    # The backup has come back with the tag that protects it.
+    potluck dump latest "$here/f/passwords" --tag keep | cmp - f/passwords
 }
 
 case_it_follows_a_linked_folder_and_the_exclusion_ends_with_the_file() {

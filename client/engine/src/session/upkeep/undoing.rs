@@ -9,7 +9,7 @@
 mod groups;
 mod remains;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -24,7 +24,7 @@ use crate::session::{
 };
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::marked_name;
-use crate::vault::snapshot::Identity;
+use crate::vault::snapshot::{Identity, TAGS_LIMIT};
 use crate::vault::tree::Difference;
 
 /// Most names tried for a file that must stand aside.
@@ -182,6 +182,8 @@ impl Undoing<'_> {
         }
         let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
         let (table, mut gone) = (self.session.cluster().members().table(), BTreeSet::new());
+        let mut returning = Vec::<ListedSnapshot>::new();
+        let mut later_tags = BTreeMap::<Identity, BTreeSet<String>>::new();
         for state in states.iter().chain([now]) {
             let moment =
                 past.moments().iter().find(|it| it.time_ms == state.committed_ms && it.time_ms > then.committed_ms);
@@ -191,18 +193,34 @@ impl Undoing<'_> {
                 .filter(|it| self.is_rebased && table.distrusts(self.session.vault_id(), *it));
             for listed in self.listed(state).await? {
                 let identity = listed.identity();
+                if let Some(tags) = later_tags.get_mut(&identity).filter(|_| thief.is_none()) {
+                    tags.extend(listed.snapshot.tags.iter().cloned());
+                }
                 // A backup replaces its own incomplete snapshots.
                 let is_wanted = listed.snapshot.complete || old.contains(&identity) || present.contains(&identity);
                 if !is_wanted || kept.contains(&identity) || gone.contains(&identity) {
                     continue;
                 }
                 if self.remains.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
-                    self.writer.bring_back(&ListedSnapshot { by: listed.by.or(thief), ..listed }).await?;
+                    returning.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
+                    later_tags.insert(identity.clone(), BTreeSet::new());
                     kept.insert(identity);
                 } else {
                     gone.insert(identity);
                 }
             }
+        }
+        for mut listed in returning {
+            // A tag protects a snapshot from retention, so it must return with the snapshot.
+            let later = later_tags.remove(&listed.identity()).unwrap_or_default();
+            let tags = &mut listed.snapshot.tags;
+            let added = Vec::from_iter(later.into_iter().filter(|tag| !tags.contains(tag)));
+            if !added.is_empty() {
+                tags.extend(added);
+                tags.truncate(TAGS_LIMIT);
+                tags.sort();
+            }
+            self.writer.bring_back(&listed).await?;
         }
         // The nodes may have thinned out a short-lived state, to which the later commits still lead.
         for listed in self.session.forgotten(now).await.unwrap_or_default() {
