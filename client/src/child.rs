@@ -21,7 +21,6 @@ pub(crate) fn sends_messages() -> bool {
 }
 
 /// Puts its text in the place of each message, for a parent that has not asked for messages.
-#[cfg(feature = "embedded")]
 pub(crate) fn flatten_messages(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(flatten_messages),
@@ -94,7 +93,6 @@ mod tests {
         assert_eq!([read(json!({ "files": 1 })), ChildEvent::read(b"\n")], [ChildEvent::Other, ChildEvent::Other]);
     }
 
-    #[cfg(feature = "embedded")]
     #[test]
     fn a_released_page_gets_texts() {
         let message = Message::plain("it is full");

@@ -6,14 +6,12 @@ mod agent;
 mod backups;
 mod cluster;
 mod context;
-#[cfg(feature = "embedded")]
 mod demo;
 mod failure;
 mod files;
 mod gaps;
 mod help;
 mod hosted;
-#[cfg(feature = "embedded")]
 mod machine;
 #[cfg_attr(not(unix), path = "cli/no_mount.rs")]
 mod mount;
@@ -22,7 +20,6 @@ mod options;
 mod process;
 mod profile;
 mod serve;
-#[cfg(feature = "embedded")]
 mod setup;
 mod sheet;
 mod status;
@@ -36,6 +33,7 @@ use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use potluck_engine::ExitCode;
 use potluck_process::signals::{CommandEnd, die_if_caught};
 
 use self::context::Context;
@@ -46,7 +44,7 @@ pub use self::process::Hosted;
 use self::terminal::interruption::{die_when_overdue, signalled, unless_interrupted};
 use self::terminal::screen::Screen;
 use crate::machine::awake::StayAwake;
-use crate::{ExitCode, os};
+use crate::os;
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]
@@ -61,19 +59,14 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Join a cluster with a token: a node, a vault and a nightly backup. Run it again to change them
-    #[cfg(feature = "embedded")]
     Join(setup::Join),
     /// Start a new cluster, and set this machine up as 'join' does
-    #[cfg(feature = "embedded")]
     Found(setup::Setup),
     /// Get a lost computer's files and settings back onto this one, with your 24 words
-    #[cfg(feature = "embedded")]
     Recover(setup::Recover),
     /// Print a token with which a friend joins
-    #[cfg(feature = "embedded")]
     Invite(setup::Invite),
     /// Undo 'join': end the nightly backup, empty the node, and remove its service
-    #[cfg(feature = "embedded")]
     Leave(setup::Leave),
     /// Show whether the data is safe, the last backup, the room left, and what waits
     Status(status::StatusCommand),
@@ -158,14 +151,11 @@ enum Command {
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Show graphs of the cluster in the browser. It starts a Prometheus for that
-    #[cfg(feature = "embedded")]
     Dashboard(cluster::dashboard::DashboardOptions),
     /// Run and manage a storage node
-    #[cfg(feature = "embedded")]
     #[command(subcommand)]
     Node(potluck_node::cli::NodeCommand),
     /// See it work: run 12 nodes in this process, store files, kill nodes, compare every byte
-    #[cfg(feature = "embedded")]
     Demo(demo::Demo),
     /// Print the completions for a shell
     Completions {
@@ -179,7 +169,6 @@ enum Command {
         folder: PathBuf,
     },
     /// The steps of 'join' and 'leave' that need root
-    #[cfg(feature = "embedded")]
     #[command(hide = true, subcommand)]
     Service(setup::Service),
 }
@@ -197,13 +186,9 @@ impl Command {
     /// Merges the command's options with `root`, those before its name. The command's own win.
     fn options_over(&self, root: &Options) -> Options {
         let own = match self {
-            #[cfg(feature = "embedded")]
             Self::Join(setup::Join { setup, .. }) | Self::Found(setup) => &setup.options,
-            #[cfg(feature = "embedded")]
             Self::Invite(command) => &command.options,
-            #[cfg(feature = "embedded")]
             Self::Recover(command) => &command.options,
-            #[cfg(feature = "embedded")]
             Self::Leave(command) => &command.options,
             Self::Status(command) => &command.source.options,
             Self::Gaps(command) => &command.options,
@@ -244,9 +229,7 @@ impl Command {
             Self::Umount(command) => &command.options,
             Self::Serve(command) => command.options(),
             Self::Cluster(command) => command.options(),
-            #[cfg(feature = "embedded")]
             Self::Dashboard(command) => &command.options,
-            #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) | Self::Service(_) => return root.clone(),
             Self::Completions { .. } | Self::Manpages { .. } => return root.clone(),
         };
@@ -264,10 +247,8 @@ impl Command {
             | Self::Completions { .. } => {
                 return None;
             }
-            #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => return None,
             // These ask questions and wait for other programs, so the signal itself must end them.
-            #[cfg(feature = "embedded")]
             Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Invite(_) | Self::Leave(_) | Self::Service(_) => {
                 return None;
             }
@@ -291,7 +272,6 @@ impl Command {
 
     /// Sizes the runtime. Nodes get no cap on blocking threads, because they sync many shards at once.
     fn limit_threads(&self, builder: &mut tokio::runtime::Builder) {
-        #[cfg(feature = "embedded")]
         match self {
             Self::Node(_) => {
                 builder.worker_threads(potluck_node::cli::connection_threads());
@@ -311,7 +291,6 @@ impl Command {
 
     /// Whether it takes `--from`. A copy must not hide from a writer what the cluster has lost.
     fn reads_folders(&self) -> bool {
-        #[cfg(feature = "embedded")]
         if matches!(self, Self::Recover(_)) {
             return true;
         }
@@ -324,7 +303,6 @@ impl Command {
     fn is_long_job(&self) -> bool {
         use vault::VaultCommand::{Move, Recode};
         match self {
-            #[cfg(feature = "embedded")]
             Self::Join(_) | Self::Found(_) | Self::Recover(_) | Self::Leave(_) => true,
             Self::Backup(_) | Self::Restore(_) | Self::Run(_) | Self::Copy(_) | Self::Dump(_) | Self::Drill(_) => true,
             Self::Put(_) | Self::Get(_) | Self::Cat(_) | Self::Umount(_) | Self::Vault(Move(_) | Recode(_)) => true,
@@ -338,7 +316,6 @@ impl Command {
     /// Whether a signal is its regular way to end. The agent also stops its workers in that way, and reads their codes.
     fn is_service(&self) -> bool {
         match self {
-            #[cfg(feature = "embedded")]
             Self::Node(_) | Self::Demo(_) | Self::Dashboard(_) => true,
             Self::Agent(_) | Self::Serve(_) => true,
             Self::Mount(command) => command.mounts(),
@@ -352,10 +329,7 @@ impl Command {
 
     /// A node has its own settings for its log.
     fn logs_itself(&self) -> bool {
-        #[cfg(feature = "embedded")]
-        return matches!(self, Self::Node(_));
-        #[cfg(not(feature = "embedded"))]
-        false
+        matches!(self, Self::Node(_))
     }
 }
 
@@ -371,7 +345,6 @@ fn parse_and_run() -> std::process::ExitCode {
         return if printed.is_ok() { std::process::ExitCode::SUCCESS } else { std::process::ExitCode::FAILURE };
     }
     let command = help::brief(Arguments::command());
-    #[cfg(feature = "embedded")]
     let command = setup::with_own_node(command);
     let words =
         if os::is_double_clicked() { vec!["potluck".into(), "open".into()] } else { std::env::args_os().collect() };
@@ -441,17 +414,11 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
     let remains = command.after_interrupt();
     let work = async {
         match command {
-            #[cfg(feature = "embedded")]
             Command::Join(args) => setup::join(&context()?, args).await,
-            #[cfg(feature = "embedded")]
             Command::Found(args) => setup::found(&context()?, args).await,
-            #[cfg(feature = "embedded")]
             Command::Recover(args) => Box::pin(setup::recover(&context()?, args)).await,
-            #[cfg(feature = "embedded")]
             Command::Invite(args) => setup::invite(&context()?, &args),
-            #[cfg(feature = "embedded")]
             Command::Leave(args) => setup::leave(&context()?, args).await,
-            #[cfg(feature = "embedded")]
             Command::Service(step) => step.run().await.map(|()| ExitCode::Success),
             Command::Give(args) => Box::pin(backups::gifts::give(&context()?, args)).await,
             Command::Receive(args) => Box::pin(backups::gifts::receive(&context()?, args)).await,
@@ -495,11 +462,8 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Stats(_) => upkeep::prune::stats(&context()?).await,
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),
-            #[cfg(feature = "embedded")]
             Command::Node(command) => potluck_node::cli::run(command).await.map(ExitCode::of_number),
-            #[cfg(feature = "embedded")]
             Command::Demo(demo) => demo::run(demo, screen).await,
-            #[cfg(feature = "embedded")]
             Command::Dashboard(args) => cluster::dashboard::run(&context()?, args).await,
             Command::Completions { shell } => {
                 let mut text = Vec::new();
@@ -560,7 +524,6 @@ mod tests {
         assert!(parsed("potluck --json cluster status").all_options().json);
     }
 
-    #[cfg(feature = "embedded")]
     #[test]
     fn a_nodes_options_are_its_own() {
         parsed("potluck node invite --data x --vault --quota 5GB --json");

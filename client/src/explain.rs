@@ -6,18 +6,18 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
+use potluck_engine::archive::{FileError, PatternError};
+use potluck_engine::cluster::join::JoinError;
 use potluck_engine::copy::CopyError;
 use potluck_engine::message::{Message, sentence};
 use potluck_engine::nightly::ProfileError;
+use potluck_engine::session::gifts::GiftError;
+use potluck_engine::session::{HomeError, SessionError};
+use potluck_engine::tasks::TaskError;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::text::phrase::PhraseError;
 
-use crate::archive::{FileError, PatternError};
-use crate::cluster::join::JoinError;
 use crate::machine::{MachineError, Obstacle};
-use crate::session::gifts::GiftError;
-use crate::session::{HomeError, SessionError};
-use crate::tasks::TaskError;
-use crate::{ExitCode, human};
 
 const NO_INVITER: &str = "The club does not answer. Most likely the machine that has invited you is off, or its router \
                           lets nobody in. Your invitation is still good: ask your friend, and try again.";
@@ -39,7 +39,6 @@ pub(crate) fn failure(error: &anyhow::Error) -> Message {
 }
 
 /// The same without a context.
-#[cfg(feature = "embedded")]
 pub(crate) fn error(error: &(dyn Error + 'static)) -> Message {
     worded(first_plain(error).unwrap_or_default(), text(error))
 }
@@ -201,7 +200,6 @@ fn of_obstacle(obstacle: &Obstacle) -> &'static str {
     }
 }
 
-#[cfg(feature = "embedded")]
 fn of_node(failure: potluck_node::control::Failure) -> Option<&'static str> {
     use potluck_node::control::Failure;
     Some(match failure {
@@ -224,7 +222,6 @@ fn of_machine(error: &MachineError) -> Option<String> {
         MachineError::Session(_) | MachineError::Io(_) | MachineError::Profile(_) | MachineError::Process(_) => {
             return None;
         }
-        #[cfg(feature = "embedded")]
         MachineError::Node(error) => of_node(error.kind)?,
         MachineError::Step(what, cause) => return because(&what.plain, cause.as_ref()),
         MachineError::Refused(message) | MachineError::Garbled(message) | MachineError::Unreached(message) => {

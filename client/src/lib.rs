@@ -15,9 +15,7 @@ extern crate potluck_process;
 
 mod agent;
 mod child;
-#[doc(hidden)]
 pub mod cli;
-#[cfg(feature = "embedded")]
 mod dashboard;
 mod explain;
 mod machine;
@@ -26,8 +24,3 @@ pub mod mount;
 mod operations;
 mod os;
 mod page;
-
-use potluck_engine::human;
-pub use potluck_engine::{ExitCode, archive, session, tasks};
-#[doc(hidden)]
-pub use potluck_engine::{cluster, dates, vault};

@@ -7,28 +7,20 @@ pub(crate) mod agent;
 pub(crate) mod agent_folder;
 pub(crate) mod agent_report;
 pub(crate) mod awake;
-#[cfg(feature = "embedded")]
 pub(crate) mod container;
 pub(crate) mod copies;
-#[cfg(feature = "embedded")]
 pub(crate) mod elevation;
 pub(crate) mod error;
 pub(crate) mod gateway;
-#[cfg(feature = "embedded")]
 pub(crate) mod host;
 pub(crate) mod job;
-#[cfg(feature = "embedded")]
 pub(crate) mod join;
 pub(crate) mod line;
-#[cfg(feature = "embedded")]
 pub(crate) mod nightly;
-#[cfg(feature = "embedded")]
 pub(crate) mod node;
 pub(crate) mod os;
-#[cfg(feature = "embedded")]
 pub(crate) mod retiring;
 pub(crate) mod scheduled;
-#[cfg(feature = "embedded")]
 pub(crate) mod service;
 mod waiting;
 

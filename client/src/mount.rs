@@ -25,6 +25,12 @@ mod writers;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use potluck_engine::session::{Session, State};
+pub(crate) use potluck_engine::volume::conflicts::{new_conflicts, note_conflicts};
+pub use potluck_engine::volume::settings::{Settings, Shows};
+use potluck_engine::volume::staging::Scope;
+pub use potluck_engine::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
+pub use potluck_engine::volume::{Event, UploadError, Volume};
 use potluck_process::signals::{StopSignal, StopSignals};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -33,23 +39,16 @@ use tokio::time::MissedTickBehavior;
 
 pub use self::control::{Report, Request};
 pub use self::error::MountError;
-pub use self::kernel::{Flags, Mountpoint, Occupant};
-pub(crate) use self::leftovers::upload_to_successor;
-pub use self::leftovers::{upload, upload_accepting_loss};
-pub use self::news::News;
-pub(crate) use self::news::amount;
-pub use self::place::{Claim, Place};
-pub(crate) use potluck_engine::volume::conflicts::{new_conflicts, note_conflicts};
-pub use potluck_engine::volume::settings::{Settings, Shows};
-pub use potluck_engine::volume::staging::{Staging, StagingError, Waiting, WaitingPath};
-pub use potluck_engine::volume::{Event, UploadError, Volume};
-
 use self::filesystem::Mounted;
 use self::keeper::Keeper;
 use self::kernel::Attachment;
+pub use self::kernel::{Flags, Mountpoint, Occupant};
+pub(crate) use self::leftovers::upload_to_successor;
+pub use self::leftovers::{upload, upload_accepting_loss};
 use self::news::EVENTS_LIMIT;
-use crate::session::{Session, State};
-use potluck_engine::volume::staging::Scope;
+pub use self::news::News;
+pub(crate) use self::news::amount;
+pub use self::place::{Claim, Place};
 
 /// Interval between attempts to unmount a busy mount.
 const RETRY: Duration = Duration::from_secs(1);

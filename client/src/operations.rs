@@ -4,14 +4,9 @@
 //! preview. It reads no terminal and prints nothing, and it reaches this computer through `machine`.
 
 pub(crate) mod erase;
-#[cfg(feature = "embedded")]
 pub(crate) mod govern;
-#[cfg(feature = "embedded")]
 pub(crate) mod invite;
-#[cfg(feature = "embedded")]
 pub(crate) mod leave;
 pub(crate) mod selection;
-#[cfg(feature = "embedded")]
 pub(crate) mod space;
-#[cfg(feature = "embedded")]
 pub(crate) mod ways;

@@ -1,7 +1,5 @@
 //! What the program needs of the operating system for its terminal and its processes. `machine/os` has the services.
 
-#![cfg_attr(not(feature = "embedded"), allow(dead_code, unused_imports, reason = "some are only for a node"))]
-
 #[cfg(unix)]
 pub(crate) mod dbus;
 pub(crate) mod drive;
@@ -30,7 +28,6 @@ pub(crate) fn caches() -> Vec<std::path::PathBuf> {
 }
 
 /// How to install Prometheus on this system.
-#[cfg(feature = "embedded")]
 pub(crate) fn how_to_install_prometheus() -> &'static str {
     let has = |program: &str| std::path::Path::new("/usr/bin").join(program).exists();
     match std::env::consts::OS {

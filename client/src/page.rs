@@ -26,17 +26,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use potluck_engine::message::Message;
+use potluck_engine::session::Home;
 use potluck_proto::sync::Mutex;
 use potluck_web::{Bounded, Limits, Line, look};
 use tokio::net::TcpListener;
 
 use self::lan::Lan;
-#[cfg(feature = "embedded")]
 pub(crate) use self::visit::Key;
 use self::visit::Visit;
 use crate::explain;
 use crate::machine::agent_folder::{AgentFolder, is_same};
-use crate::session::Home;
 
 /// A page that nobody has looked at for so long is locked, and its vault is closed.
 const IDLE: Duration = Duration::from_secs(30 * 60);

@@ -13,9 +13,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use potluck::mount::{self, Flags, MountError, News, Settings};
-use potluck::session::{Session, State};
-use potluck::vault::entry::Entry;
-use potluck::vault::path;
+use potluck_engine::session::{Session, State};
+use potluck_engine::vault::entry::Entry;
+use potluck_engine::vault::path;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

@@ -15,17 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck::session::{
+use potluck_engine::session::{
     CHECKPOINT_INTERVAL, Draft, Environment, Freshness, GroupError, Meta, Progress, Session, SessionError, State,
     Writer,
 };
-use potluck::vault::entry::{Entry, Kind};
-use potluck::vault::keyfile::{Cost, KeyfileError, Protection};
-use potluck::vault::path;
-use potluck::vault::sheet::RecoverySheet;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::keyfile::{Cost, KeyfileError, Protection};
+use potluck_engine::vault::path;
+use potluck_engine::vault::sheet::RecoverySheet;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::invite::InviteKind;
-
 use tokio::time::Instant;
 
 use self::cluster::{Cluster, noise, put};

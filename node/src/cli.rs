@@ -1,11 +1,10 @@
-//! The node's command line, for the binary `potluck-node` and for `potluck node`: thin layers over the library.
+//! `potluck node`: thin layers over the library.
 
 /// Prints a line to standard output.
 macro_rules! say {
     ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
-mod about;
 mod club;
 mod consent;
 mod disks;
@@ -31,18 +30,18 @@ use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
 use potluck_process::output;
 use potluck_process::signals::StopSignals;
-use potluck_proto::clocks;
 use potluck_proto::club::Change;
+use potluck_proto::human::{Address, Span, many, rough, shell_word};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::Invitation;
 use potluck_proto::member::MemberTable;
 use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
 use potluck_proto::text::Text;
-use potluck_proto::wire;
+use potluck_proto::{clocks, wire};
+pub use reports::reports;
 
-use crate::config::zone;
-use crate::config::{Config, ConfigArgs, path, variable};
+use crate::config::{Config, ConfigArgs, path, variable, zone};
 pub use crate::control::About;
 use crate::control::error::said_once;
 use crate::control::operator::Operator;
@@ -58,11 +57,6 @@ use crate::os::{self, owner};
 use crate::parts::Parts;
 use crate::store::segments::disk::STORE_FOLDER;
 use crate::{identity, log};
-use potluck_proto::human::{Address, Span, many, rough, shell_word};
-pub use reports::reports;
-
-#[doc(hidden)]
-pub use crate::released::cli::*;
 
 /// Longest input accepted, in bytes.
 const INPUT_LIMIT: u64 = 64 << 10;
@@ -89,7 +83,7 @@ pub enum NodeCommand {
     /// Create a new cluster with this node as its first member
     Init(Start),
     /// Create an invite token for a node or a vault (on the founding node or a delegate, while it runs)
-    Invite(InviteArgs),
+    Invite(invite::InviteArgs),
     /// Let another member invite too, or take that right back (on the founding node)
     Delegate(invite::DelegateArgs),
     /// Join a cluster with an invite token. A member that has lost contact can join again to find the others
@@ -100,9 +94,6 @@ pub enum NodeCommand {
     Set(ConfigArgs),
     /// List the disks on which the node keeps shards, add one, or give one up
     Disks(disks::DisksArgs),
-    /// Print what 'potluck join' needs to know of a data folder, as JSON
-    #[command(hide = true)]
-    About(about::AboutArgs),
     /// Show the status of the running node
     Status(StatusArgs),
     /// Test how others can reach the running node, and suggest fixes. Exit code 5: it is unreachable
@@ -203,9 +194,6 @@ pub struct LeaveArgs {
     /// Call off a leave that has not ended yet: the node stays, and gets its shards back
     #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
     cancel: bool,
-    /// 'potluck leave' has shown the consequences already
-    #[arg(long, hide = true)]
-    foreseen: bool,
 }
 
 /// Options of `evict` and `lost`.
@@ -234,7 +222,6 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Delegate(args) => invite::delegate(args).await,
         NodeCommand::Set(args) => set(&args),
         NodeCommand::Disks(args) => disks::run(args),
-        NodeCommand::About(args) => about::about(args).await,
         NodeCommand::LockKey(own) => key::lock(&own.data).await,
         NodeCommand::ShowKey(own) => key::show(&crate::control::key::on_disk(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
@@ -543,11 +530,13 @@ async fn declare_lost(args: &StateArgs) -> anyhow::Result<(NodeId, String)> {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use potluck_proto::transport::BindError;
+
     use super::*;
     use crate::node::StartError;
     use crate::store::StoreError;
-    use potluck_proto::transport::BindError;
-    use std::io;
 
     #[test]
     fn an_error_says_each_thing_once() {

@@ -7,13 +7,11 @@
 mod values;
 pub(crate) mod zone;
 
-use std::{
-    fmt, io,
-    net::{Ipv6Addr, SocketAddr},
-    path::{Path, PathBuf},
-    str::FromStr,
-    time::Duration,
-};
+use std::net::{Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+use std::{fmt, io};
 
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::name::NodeName;
@@ -21,13 +19,10 @@ use potluck_proto::text::{Text, TextError, bare, complaint};
 use potluck_proto::transport::{Limits, SPEED_MIN};
 use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
-
-use crate::log;
 pub(crate) use values::{path, variable};
 
-// At its released path too.
-#[doc(hidden)]
-pub use crate::log::LogFormat;
+use crate::log;
+use crate::log::LogFormat;
 
 /// The configuration file's name in the data folder.
 pub const FILE_NAME: &str = potluck_proto::node_folder::SETTINGS;

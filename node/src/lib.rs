@@ -8,7 +8,6 @@ extern crate potluck_process;
 
 pub mod cli;
 pub mod config;
-#[doc(hidden)]
 pub mod control;
 pub mod core;
 mod counting;
@@ -23,7 +22,6 @@ pub mod node;
 mod os;
 pub mod parts;
 pub mod policy;
-mod released;
 pub mod repair;
 pub mod service;
 pub mod simulate;
@@ -33,8 +31,6 @@ pub mod vaults;
 
 #[cfg(feature = "testing")]
 pub use crate::inventory::testing::parse_inventory;
-#[doc(hidden)]
-pub use crate::released::root::*;
 
 /// Milliseconds since 1970: for people, expiries and certificates, never for decisions about data.
 pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;

@@ -49,9 +49,6 @@ use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
 
-#[doc(hidden)]
-pub use crate::released::membership::*;
-
 /// How long the status shows a rival after it was last seen.
 const RIVAL_SHOWN: Duration = Duration::from_secs(3600);
 
@@ -568,9 +565,10 @@ impl Membership {
 
 #[cfg(test)]
 mod tests {
+    use potluck_proto::cert::MemberCert;
+
     use super::*;
     use crate::store::segments::disk::faults::{Faults, FaultyDisk};
-    use potluck_proto::cert::MemberCert;
 
     #[test]
     fn what_was_known_is_on_disk_when_a_write_returns_whoever_else_writes() {

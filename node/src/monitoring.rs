@@ -5,6 +5,3 @@ pub mod http;
 pub mod overview;
 pub mod page;
 pub(crate) mod status;
-
-#[doc(hidden)]
-pub use crate::released::monitoring::*;

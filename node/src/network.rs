@@ -4,7 +4,6 @@ pub(crate) mod beacon;
 pub(crate) mod dht;
 pub mod mapping;
 pub mod reach;
-#[doc(hidden)]
 pub mod rival;
 
 pub use crate::os::route;

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::core::{Opened, is_lost};
+use crate::core::{Core, Ended, LISTENING, Opened, Renewal, is_lost};
 use crate::counting;
 use crate::identity::{FolderLock, Identity, IdentityError};
 use crate::membership::gate::MemberGate;
@@ -28,18 +28,13 @@ use crate::membership::{Membership, View, dismissals, exchange, handle, import, 
 use crate::monitoring::page::NodePage;
 use crate::monitoring::{activity, http};
 use crate::network::{beacon, dht, mapping, reach, rival};
+use crate::parts::Parts;
 use crate::policy::shift;
 use crate::repair::{absence, audit, survey};
 use crate::service::NodeService;
 use crate::store::StoreError;
 use crate::upkeep::{self, checkpoint, endings, history, losses, shares, silence, sweeping, trash, vetting, voting};
 use crate::vaults::heads::Heads;
-
-// At their released paths too.
-#[doc(hidden)]
-pub use crate::core::{Alerts, Core, Ended, LISTENING, Renewal, SOFTWARE};
-#[doc(hidden)]
-pub use crate::parts::{Bind, OpenStore, Parts, bind_udp, log_store, system_clock};
 
 /// How long a graceful stop waits for running calls.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);

@@ -12,6 +12,3 @@ pub(crate) mod poll;
 pub(crate) mod rebuild;
 mod retrial;
 pub mod survey;
-
-#[doc(hidden)]
-pub use crate::released::repair::*;

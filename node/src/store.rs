@@ -4,7 +4,6 @@
 //! against the stripe header, by the store or by the reader (see [`Check`]).
 
 pub mod segments;
-#[doc(hidden)]
 pub mod stopped;
 
 use std::io;

@@ -20,11 +20,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::VaultId;
 use potluck_proto::short::Reason;
-use potluck_proto::wire;
+use potluck_proto::{durable, wire};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,9 +34,6 @@ use crate::store::segments::compaction::Step;
 use crate::store::segments::format::Kind;
 use crate::store::segments::scrub::{Cursor, Scrubbed};
 use crate::store::segments::space::Need;
-
-#[doc(hidden)]
-pub use crate::released::upkeep::*;
 
 /// For this long after a start, scrub runs at any hour. The disk is turning, and may have been handled.
 const SCRUB_AT_START: Duration = Duration::from_secs(600);

@@ -14,10 +14,6 @@ use memmap2::MmapMut;
 use crate::os;
 use crate::sync::Mutex;
 
-// At its released path too.
-#[doc(hidden)]
-pub use crate::os::DIRECT;
-
 /// Alignment of a buffer, in bytes.
 pub const PAGE: usize = 4096;
 

@@ -184,7 +184,6 @@ impl Club {
     /// The bytes of shards that a vault's member can count on without borrowing, once its data is spread evenly.
     ///
     /// Its account leaves bytes out while a few nodes report far more than the others. After a recode, those count too.
-    #[doc(hidden)]
     #[must_use]
     pub fn lasting_share(&self, vault: &VaultId) -> u64 {
         let foreseen = self.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(vault));

@@ -20,7 +20,6 @@ const VERSION: u16 = 1;
 
 /// What a decree says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Ruling {
     /// Whether shares limit the vaults. Only the cluster's key says this.
     Shares(bool),

@@ -23,7 +23,6 @@ pub const VECTOR_LIMIT: usize = 4096;
 pub const LOSSES: u64 = 0;
 
 /// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
-#[doc(hidden)]
 pub const GIVEN_UP: u64 = u64::MAX;
 
 /// Longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
@@ -371,9 +370,10 @@ impl HeadSet {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+
     use super::*;
     use crate::id::DeviceId;
-    use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 
     fn head(entries: &[(u64, u64)], salt: u8) -> SignedHead {
         let vault = SecretKey::from_seed(&[1; 32]);

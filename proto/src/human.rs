@@ -86,7 +86,6 @@ pub fn many(count: u64, one: &str, more: &str) -> String {
 }
 
 /// Escapes the characters that could move the cursor, or turn the text around them.
-#[doc(hidden)]
 #[must_use]
 pub fn harmless(text: &str) -> String {
     let sets_direction =
@@ -104,7 +103,6 @@ pub fn harmless(text: &str) -> String {
 
 /// A name or a path as one word of a command, for any shell. It is somebody's text, so it gives way to `NAME` if a
 /// shell could run it.
-#[doc(hidden)]
 #[must_use]
 pub fn shell_word(word: impl AsRef<std::ffi::OsStr>) -> String {
     let word = word.as_ref().to_str().unwrap_or_default();

@@ -122,7 +122,6 @@ impl FromStr for Invitation {
 
 /// The message with which a node refuses a cancelled invite. It is a part of the protocol, as a used invite has the
 /// same code.
-#[doc(hidden)]
 pub const CANCELLED: &str = "this invite was cancelled: ask for a new one";
 
 /// Why a text is not a token.
@@ -236,8 +235,9 @@ impl FromStr for InviteToken {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::{any, proptest};
+
+    use super::*;
 
     fn token() -> InviteToken {
         InviteToken {

@@ -9,7 +9,6 @@ pub mod buffers;
 pub mod cert;
 pub mod charter;
 pub mod clocks;
-#[doc(hidden)]
 pub mod club;
 pub mod codec;
 pub mod decree;
@@ -32,7 +31,6 @@ pub mod proof;
 pub mod quorum;
 pub mod replica;
 pub mod ring;
-#[doc(hidden)]
 pub mod schedule;
 pub mod scheme;
 pub mod shares;

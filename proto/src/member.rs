@@ -21,13 +21,12 @@ use bytes::Bytes;
 
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
 pub(crate) use self::decrees::SchemeChoice;
-#[doc(hidden)]
 pub use self::losses::{Fate, LossReport, NodeOfComputer};
 pub use self::pages::{MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::charter::Charter;
 use crate::decree::{Decree, Subject};
-use crate::encoding::{DecodeError, Encoder};
+use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
 use crate::ending::Ending;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{Context, SecretKey};
@@ -37,10 +36,6 @@ use crate::signed::{check, seal, signed_part};
 use crate::vote::{Vote, witnesses};
 use crate::whereabouts::SignedWhereabouts;
 use crate::wire;
-
-// At their released paths too.
-#[doc(hidden)]
-pub use crate::encoding::{decode_address, encode_address};
 
 /// Newest format version of a member record and of a statement.
 pub const MEMBER_VERSION: u16 = 1;
@@ -109,7 +104,6 @@ impl MemberRecord {
     }
 
     /// Whether it runs a release before 0.`minor`. Software with an unknown name counts as new.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_older_than(&self, minor: u32) -> bool {
         let runs = self.software.strip_prefix("potluck 0.").and_then(|rest| rest.split('.').next()?.parse().ok());
@@ -659,7 +653,6 @@ impl MemberTable {
     }
 
     /// The other member, if there are two and `node` is one of them.
-    #[doc(hidden)]
     #[must_use]
     pub fn partner(&self, node: NodeId) -> Option<NodeId> {
         match Vec::from_iter(self.members().take(3).map(SignedRecord::node))[..] {

@@ -18,7 +18,6 @@ pub struct Notice {
 /// How much a notice may disturb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Urgency {
     /// It can wait for some days.
     Normal,
@@ -31,7 +30,6 @@ pub enum Urgency {
 /// One way to reach a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the fields of `Targets` describe them")]
 pub enum Channel {
     Desktop,
@@ -58,7 +56,6 @@ impl Channel {
 /// Where notices go. An empty text means that they do not go that way.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-#[non_exhaustive]
 pub struct Targets {
     /// The desktop of the user who is logged in.
     pub desktop: bool,

@@ -22,7 +22,6 @@ use self::windows as system;
 
 /// The size of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiskSpace {
     /// What an ordinary user may still write.
     pub free: u64,

@@ -11,9 +11,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-#[doc(hidden)]
-pub use self::odds::REPLACEMENT;
-pub use self::odds::{HOME_UPLINK, Odds};
+pub use self::odds::{HOME_UPLINK, Odds, REPLACEMENT};
 pub(crate) use self::room::for_shards;
 pub use self::room::{Room, fits, free_on, room_for_shards};
 use crate::member::{MemberTable, SignedRecord};

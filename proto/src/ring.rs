@@ -8,10 +8,11 @@ mod walk;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use walk::{Present, Steps, Walk};
+
 use crate::id::{Digest, NodeId, StripeId, VaultId};
 use crate::quorum::{head_quorum, head_replicas};
 use crate::stripe::Scheme;
-pub use walk::{Present, Steps, Walk};
 
 /// Capacity that each virtual point stands for, in bytes: 256 MiB.
 pub const BYTES_PER_POINT: u64 = 256 << 20;
@@ -70,7 +71,6 @@ pub fn points_of(capacity: u64) -> u64 {
 }
 
 /// The most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
-#[doc(hidden)]
 #[must_use]
 pub fn stripe_target() -> usize {
     #[cfg(feature = "testing")]

@@ -81,7 +81,6 @@ impl LineEstimate {
     }
 
     /// Counts a request of which the caller knows how many bytes have `arrived`.
-    #[doc(hidden)]
     pub fn ended(&mut self, asked: u64, arrived: u64, now: Duration) {
         self.end(asked, if arrived < asked { arrived } else { cost(asked) } as f64, now);
     }

@@ -47,7 +47,6 @@ const REMAINS: u64 = 256 << 10;
 
 /// What one member gives and takes. A vault with a quota, or without a member, has an account of its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Account {
     /// The member's name, or the vault's short id.
     pub name: String,
@@ -206,7 +205,6 @@ impl Shares {
     }
 
     /// For lists: without the members who have left and store next to nothing.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_departed(mut self, table: &MemberTable, own: Option<VaultId>) -> Self {
         let has_left = |vault: &VaultId| Some(*vault) != own && table.has_departed(vault);

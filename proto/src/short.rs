@@ -44,7 +44,6 @@ impl Short {
     }
 
     /// What that message says of the stripes, such as "are being repaired".
-    #[doc(hidden)]
     #[must_use]
     pub fn predicate(&self) -> String {
         let say = |it: &str, they: &str| String::from(if self.stripes == 1 { it } else { they });

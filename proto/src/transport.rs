@@ -20,7 +20,6 @@ mod calls;
 mod connection;
 mod counters;
 mod detour;
-#[doc(hidden)]
 pub mod dht;
 mod endpoint;
 mod error;
@@ -39,10 +38,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::cert::{DeviceCert, MemberCert};
-use crate::key::PublicKey;
-use crate::wire;
-
 pub use self::connection::tls::provider;
 pub use self::counters::Stats;
 pub use self::detour::between::Witness;
@@ -52,6 +47,9 @@ pub use self::executor::{Executor, ExecutorError, Started};
 pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
 pub use self::line::rate::Rate;
 pub use self::lookup::{LOOKUP_TIME, look_up};
+use crate::cert::{DeviceCert, MemberCert};
+use crate::key::PublicKey;
+use crate::wire;
 
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;

@@ -21,10 +21,8 @@ use serde::Serialize;
 use self::cluster::Cluster;
 use self::findings::Findings;
 pub use self::members::{Member, State, VaultUse};
-#[doc(hidden)]
 pub use self::quorums::MissingQuorum;
 pub use self::stripes::{SPARES, Stripes};
-#[doc(hidden)]
 pub use self::wording::{Advice, Cure, Wording};
 use self::words::{Reader, ReadingPlace};
 use crate::id::{NodeId, VaultId};
@@ -118,7 +116,6 @@ pub struct Overview {
 }
 
 /// All that a node shows of its cluster, worked out in one pass.
-#[doc(hidden)]
 pub struct ClusterJudgement {
     /// As [`Overview::of`].
     pub overview: Overview,
@@ -159,9 +156,7 @@ impl ClusterJudgement {
 }
 
 /// The verdict that a member gets: on the own vault, or on the whole cluster if the vault has none.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct MemberVerdict {
     /// It may name commands and ids.
     pub at_terminal: Wording,

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 
-#[doc(hidden)]
 pub use self::scheme_vote::SchemeVote;
 pub(crate) use self::scheme_vote::{Decision, Reserve, RingDecision};
 use crate::encoding::{DecodeError, Encoder};
@@ -48,7 +47,6 @@ pub struct Whereabouts {
 
 /// What a node says about its work. Versions up to 0.2.0 say nothing, which is the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Habits {
     /// How much of the last weeks it has run, from 0 to 100. `None` until it has measured that.
     pub uptime_percent: Option<u8>,
@@ -59,13 +57,10 @@ pub struct Habits {
     /// It keeps to the delay in a vault's charter.
     pub delays: bool,
     /// It serves the recipients of gifts.
-    #[doc(hidden)]
     pub serves_gifts: bool,
     /// Its owner has switched the DHT on.
-    #[doc(hidden)]
     pub uses_dht: bool,
     /// Its vote on the club's scheme.
-    #[doc(hidden)]
     pub vote: Option<SchemeVote>,
 }
 

@@ -169,10 +169,6 @@ step_library() {
     "../$check" "$PROFILE"
 }
 
-step_client() {
-    cargo clippy "${WORKSPACE[@]}" --no-default-features --bin potluck -- -D warnings
-}
-
 # lint_for TARGET
 lint_for() {
     local PATH=$PATH target=$1 cargo=cargo

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use potluck::session::Session;
+use potluck_engine::session::Session;
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_proto::human::Span;

@@ -7,11 +7,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use potluck::session::{Environment, Home, VaultFolder};
-use potluck_node::WallClock;
+use potluck_engine::session::{Environment, Home, VaultFolder};
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::core::{RUNNING, running_ms};
-use potluck_node::identity;
 use potluck_node::membership::gate::OperatorGate;
 use potluck_node::membership::join::{find_again, join};
 use potluck_node::node::Node;
@@ -21,6 +19,7 @@ use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::segments::disk::faults::{Faults, FaultyDisk};
 use potluck_node::store::segments::log::segment_name;
 use potluck_node::store::segments::table::Entry;
+use potluck_node::{WallClock, identity};
 use potluck_proto::blocks::{BLOCK_LEN, block_count};
 use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
@@ -619,7 +618,7 @@ impl SimCluster {
         let ips: Vec<IpAddr> = (0..ADDRESSES).map(|_| self.new_ip()).collect();
         let binds: Vec<Bind> = ips.iter().map(|ip| self.bind(*ip)).collect();
         let next = Arc::new(AtomicUsize::new(0));
-        let bind: potluck::session::Bind = Arc::new(move |key, gate, limits| {
+        let bind: potluck_engine::session::Bind = Arc::new(move |key, gate, limits| {
             let turn = next.fetch_add(1, Ordering::Relaxed);
             (binds[turn % ADDRESSES])(key, gate, limits)
         });

@@ -24,11 +24,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use potluck::session::{Draft, Environment, Session, VaultFolder};
-use potluck::vault::keyfile::Protection;
-use potluck::vault::pack;
-use potluck::vault::snapshot::Snapshot;
-use potluck::vault::tree::Root;
+use potluck_engine::session::{Draft, Environment, Session, VaultFolder};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::pack;
+use potluck_engine::vault::snapshot::Snapshot;
+use potluck_engine::vault::tree::Root;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk};
 use potluck_node::store::segments::format::SegmentHeader;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use potluck::session::Session;
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::Session;
+use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_proto::wire::admin;
 use tokio::time::Instant;

@@ -8,7 +8,6 @@ mod program;
 mod running;
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -149,9 +148,7 @@ impl Processes {
 
     fn node_command<'a>(&self, words: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = clean(&self.program);
-        if self.program.file_name() != Some(OsStr::new("potluck-node")) {
-            command.arg("node");
-        }
+        command.arg("node");
         command.args(words).stdin(Stdio::null());
         command
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use potluck::cluster::gate::ClientGate;
-use potluck::cluster::{Cluster, Parts, join};
+use potluck_engine::cluster::gate::ClientGate;
+use potluck_engine::cluster::{Cluster, Parts, join};
 use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
@@ -91,7 +91,11 @@ impl Writer {
     }
 
     /// Puts a stripe of random bytes, and remembers it.
-    pub async fn put(&mut self, scheme: Scheme, len: usize) -> anyhow::Result<(StripeId, potluck::cluster::Placed)> {
+    pub async fn put(
+        &mut self,
+        scheme: Scheme,
+        len: usize,
+    ) -> anyhow::Result<(StripeId, potluck_engine::cluster::Placed)> {
         let (header, shards, content) = self.stripe(scheme, len)?;
         let placed = self.cluster.put_stripe(&header, shards, 0).await?;
         self.put.insert(header.id(), content);

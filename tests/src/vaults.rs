@@ -7,11 +7,11 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use anyhow::ensure;
-use potluck::session::objects::{ObjectError, Objects, Uploaded};
-use potluck::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
-use potluck::vault::entry::Content;
-use potluck::vault::keyfile::Protection;
-use potluck::vault::path;
+use potluck_engine::session::objects::{ObjectError, Objects, Uploaded};
+use potluck_engine::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
+use potluck_engine::vault::entry::Content;
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::path;
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_proto::stripe::Scheme;

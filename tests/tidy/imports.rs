@@ -98,7 +98,7 @@ impl<'a> Modules<'a> {
 }
 
 fn modules<'a>(files: &'a [Text<'a>]) -> Modules<'a> {
-    let source = files.iter().filter(|text| !text.is_test() && !text.path.ends_with("/released.rs"));
+    let source = files.iter().filter(|text| !text.is_test());
     Modules(source.filter_map(|text| Some((module(text.path)?, (text, named(text))))).collect())
 }
 

@@ -165,8 +165,7 @@ const RULES: [Rule; 24] = [
             && text.code.lines().map(str::trim).any(|line| {
                 let import =
                     line.starts_with("use ") || line.starts_with("pub use ") || line.starts_with("pub(crate) use ");
-                let is_allowed =
-                    line.starts_with("pub use crate::released::") || (text.is_test() && line == "use super::*;");
+                let is_allowed = text.is_test() && line == "use super::*;";
                 import && line.contains("::*") && !is_allowed
             })
     }),
@@ -218,7 +217,7 @@ const RULES: [Rule; 24] = [
     Rule {
         name: "only the node's command line names the running node",
         within: &["node/src/"],
-        except: &["node/src/cli", "node/src/main.rs"],
+        except: &["node/src/cli"],
         is_broken: |text| text.imports(&["node"]),
     },
     Rule {

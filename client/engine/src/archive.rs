@@ -13,7 +13,6 @@ mod error;
 mod filter;
 pub(crate) mod local;
 mod local_repository;
-#[doc(hidden)]
 pub mod paths;
 mod patterns;
 mod put;
@@ -21,12 +20,10 @@ mod report;
 mod restore;
 mod secrets;
 pub(crate) mod syncer;
-#[doc(hidden)]
 pub mod temporary;
 mod unlisted;
 mod upload;
 mod vanished;
-#[doc(hidden)]
 pub mod walk;
 
 pub(crate) use self::backup::hosts;
@@ -45,5 +42,4 @@ pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};
 pub use self::unlisted::Unlisted;
 pub use self::upload::{OpenStream, check_quota, report_stall};
-#[doc(hidden)]
 pub use crate::known_paths::PathKind;

@@ -65,7 +65,6 @@ pub enum Service {
 
 /// One of the member's computers.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct ComputerRecord {
     /// The name under which it was added, or else its host name.
     pub name: String,

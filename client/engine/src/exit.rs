@@ -8,7 +8,6 @@ use potluck_proto::verdict::{Answer, Verdict};
 
 /// How a task or a command has ended. A later variant counts as worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum ExitCode {
     /// All was done.
     Success,

@@ -154,7 +154,6 @@ pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
 }
 
 /// A chance to one digit. Below one in a million, causes that no model knows are likelier.
-#[doc(hidden)]
 #[must_use]
 pub fn chance(part: f64) -> String {
     if part < 1e-6 {

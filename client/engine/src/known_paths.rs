@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 
 /// What a known path is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PathKind {
     /// What a person has deleted.
     Trash,

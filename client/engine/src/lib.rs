@@ -17,44 +17,27 @@
 //! has whole programs in its `examples`. The modules that this page leaves out are public for Potluck's own front
 //! ends and tests, and for programs that were written against earlier versions.
 
-#[doc(hidden)]
-pub mod agent;
 pub mod archive;
-#[doc(hidden)]
 pub mod cluster;
-#[doc(hidden)]
 pub mod computers;
-#[doc(hidden)]
 pub mod copy;
-#[doc(hidden)]
 pub mod dates;
-#[doc(hidden)]
 pub mod disks;
-#[doc(hidden)]
 pub mod erase;
 mod exit;
 mod file_group;
-#[doc(hidden)]
 pub mod health;
-#[doc(hidden)]
 pub mod human;
 mod known_paths;
 mod loss_rule;
 mod lru;
-#[doc(hidden)]
 pub mod message;
-#[doc(hidden)]
 pub mod nightly;
-#[doc(hidden)]
 pub mod os;
-#[doc(hidden)]
 pub mod recovery;
-mod released;
 pub mod session;
 pub mod tasks;
-#[doc(hidden)]
 pub mod vault;
-#[doc(hidden)]
 pub mod volume;
 
 #[doc(inline)]

@@ -12,7 +12,6 @@ pub use self::remedy::{Remedy, RemedyStep};
 
 /// A terminal shows its `text`. The page shows its `plain` sentences, and folds the text away.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Message {
     /// Whole sentences without a command, an id or an error of the system. Empty if only the text is known.
     pub plain: String,

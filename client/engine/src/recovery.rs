@@ -31,7 +31,6 @@ use futures_util::future::BoxFuture;
 use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
 pub use self::absent_disks::AbsentFolder;
 use self::attempt::Attempt;
 pub use self::computers::{LostComputer, setup_here};
@@ -40,7 +39,6 @@ use self::handover::Handover;
 use self::ledger::Ledger;
 pub use self::places::Places;
 pub use self::plan::Plan;
-#[doc(hidden)]
 pub use self::shut_out::ShutOut;
 use self::tally::PartResult;
 pub use self::tally::Tally;
@@ -52,7 +50,6 @@ use crate::vault::gaps::Gaps;
 
 /// The way of one lost computer's files onto this one. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Recovery {
     /// What is to be done.
     pub plan: Plan,
@@ -61,7 +58,6 @@ pub struct Recovery {
     /// When it stopped holding the backups up.
     pub ended_ms: Option<u64>,
     /// Folders that only a newer backup has named. The nightly backup is to keep them too.
-    #[doc(hidden)]
     #[serde(default)]
     pub new_folders: Vec<PathBuf>,
     /// When it was planned, if a newer backup may follow.
@@ -124,7 +120,6 @@ impl Recovery {
     }
 
     /// The same, unless it can go on from an `earlier` recovery of the same computer into the same home folder.
-    #[doc(hidden)]
     #[must_use]
     pub fn continuing(earlier: Option<Self>, plan: Plan) -> Self {
         let Some(mut recovery) = earlier else { return Self::new(plan) };
@@ -145,14 +140,12 @@ impl Recovery {
     }
 
     /// Whether it is provisional because the computer that this one replaces has not made its last backup yet.
-    #[doc(hidden)]
     #[must_use]
     pub fn awaits_last_backup(&self) -> bool {
         self.handover.is_some()
     }
 
     /// Asks the `old` computer for a last backup. [`Recovery::catch_up`] takes that, and then retires its keys.
-    #[doc(hidden)]
     pub async fn ask_for_last_backup(&mut self, session: &Session, old: &LostComputer) -> Result<(), SessionError> {
         self.handover = Some(Handover::begin(session, old).await?);
         self.provisional_ms = Some(session.now_ms());
@@ -166,7 +159,6 @@ impl Recovery {
     }
 
     /// This computer's last one, if more files may come by it.
-    #[doc(hidden)]
     #[must_use]
     pub fn unfinished(vault: &VaultFolder) -> Option<Self> {
         Self::read(vault).ok()?.filter(|recovery| recovery.is_provisional() || recovery.lacks_files(vault))

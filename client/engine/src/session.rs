@@ -12,7 +12,6 @@ mod copies;
 mod environment;
 pub mod error;
 mod file_groups;
-#[doc(hidden)]
 pub mod gifts;
 pub(crate) mod history;
 mod keyring;
@@ -32,54 +31,50 @@ use futures_util::future::BoxFuture;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
-use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::transport::{Endpoint, Executor};
-use potluck_proto::wire;
+use potluck_proto::{scheme, wire};
 use rand::rngs::StdRng;
 
-#[doc(hidden)]
-pub use self::local::home;
-#[doc(hidden)]
-pub use crate::released::session::*;
-
 pub(crate) use self::clock::OwnClock;
+use self::environment::host_name;
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
 pub use self::history::past::{Moment, Past};
+use self::history::state;
 pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
-#[doc(hidden)]
 pub use self::local::catalog::fault::CatalogFault;
 pub(crate) use self::local::catalog::journal::Journal;
 pub use self::local::choices::Choices;
 pub(crate) use self::local::choices::ErasedPath;
-#[doc(hidden)]
 pub use self::local::copies::{Copies, KeptCopy};
 pub(crate) use self::local::erasures::Erasures;
+pub use self::local::home;
 pub use self::local::home::{Home, HomeError, VaultFolder};
-#[doc(hidden)]
 pub use self::local::lineage::{Lineage, Retired, Twin};
 pub(crate) use self::local::omissions::Omissions;
 pub use self::local::previews::Preview;
 pub(crate) use self::local::recovery::{RecoveryStanding, UnaskedLoss};
 pub(crate) use self::local::state_file::StateFile;
 pub use self::outage::OUTAGE;
+use self::outage::Outage;
 pub use self::progress::Progress;
+use self::read::fetch::Fetcher;
 pub use self::read::file::{FileReader, FileStream};
 pub use self::read::holes::{Holes, is_zeros};
 pub use self::read::portion::Portion;
 pub use self::read::read_ahead::ReadAhead;
+use self::read::reader;
+use self::read::reader::finding::Found;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
-#[doc(hidden)]
 pub use self::setup::folders::Opener;
 pub(crate) use self::setup::offline::pins::pin_bases;
 pub(crate) use self::sheet::outdated_sheet;
 pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
-#[doc(hidden)]
 pub use self::upkeep::copies::{UpdateError, UpdateOptions, Updated};
 pub use self::upkeep::devices::Device;
 pub use self::upkeep::losses::{Absent, Loss, Losses};
@@ -100,12 +95,8 @@ pub use self::write::splice::{Former, Span};
 pub(crate) use self::write::unfinished::Taken;
 pub(crate) use self::write::unpublished::UnpublishedUpload;
 pub(crate) use self::write::weighing::Weight;
+use self::write::writer;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
-
-use self::environment::host_name;
-use self::outage::Outage;
-use self::read::fetch::Fetcher;
-use self::read::reader::finding::Found;
 use crate::cluster::Cluster;
 use crate::vault::entry::Entry;
 use crate::vault::keyfile::{Access, DeviceSecrets, Protection};
@@ -196,14 +187,12 @@ impl Session {
     }
 
     /// Why this machine's catalog cannot be used now. It costs one small write, and asks no node.
-    #[doc(hidden)]
     pub async fn catalog_fault(&self) -> Option<CatalogFault> {
         let catalog = (!self.has_only_folders()).then(|| self.inner.fetcher.catalog().clone())?;
         self.blocking(move || catalog.probe()).await.ok()?
     }
 
     /// A warning with advice, if a job of this session had to do without the catalog.
-    #[doc(hidden)]
     #[must_use]
     pub fn catalog_warning(&self) -> Option<String> {
         self.inner.fetcher.catalog().first_fault().map(|fault| format!("{fault}. {}", fault.advice()))
@@ -379,7 +368,6 @@ impl Session {
     }
 
     /// The members and the terms of an invite, which stays unused. `None` if the inviter's version does not tell.
-    #[doc(hidden)]
     pub async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
         setup::preview(env, invite).await
     }
@@ -431,7 +419,6 @@ impl Session {
     }
 
     /// Gives a folder that is set up a new device, by the vault's words. The former device stays valid.
-    #[doc(hidden)]
     pub async fn renew(
         env: &Environment,
         folder: &VaultFolder,

@@ -14,12 +14,10 @@ mod error;
 pub mod find;
 pub mod forget;
 pub mod housekeeping;
-#[doc(hidden)]
 pub mod json;
 pub mod lookup;
 pub mod moving;
 mod observer;
-#[doc(hidden)]
 pub mod pieces;
 pub mod prune;
 pub mod recode;
@@ -27,7 +25,6 @@ pub mod retag;
 pub mod retention;
 pub mod rollback;
 pub mod selection;
-#[doc(hidden)]
 pub mod storage;
 pub mod tags;
 pub mod theft;
@@ -36,4 +33,3 @@ pub mod undelete;
 pub use self::error::TaskError;
 pub(crate) use self::observer::NEWEST_STATE;
 pub use self::observer::{Notice, Observer, PATIENCE, Unobserved, waiting};
-pub use crate::released::tasks::*;

@@ -39,7 +39,6 @@ pub enum Rights {
 /// One program's credentials.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Key {
     /// What its owner calls it.
     pub name: String,

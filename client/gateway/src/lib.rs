@@ -22,7 +22,6 @@ pub use self::settings::{Protocol, Settings, SetupError};
 pub use self::tls::Certificate;
 
 /// Feeds bytes to every parser of this crate, for the fuzzer. It panics if one breaks its promise.
-#[doc(hidden)]
 pub fn parse_all(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     restic::check_parser(&text);

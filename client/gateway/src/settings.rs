@@ -13,7 +13,6 @@ const FILE: &str = "gateway.json";
 
 /// Why a gateway or a key cannot be set up.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SetupError {
     /// A file cannot be read or written.
     #[error("{}: {}", human::path(.0), .1)]
@@ -46,7 +45,6 @@ pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), SetupErro
 /// What a gateway speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Protocol {
     /// restic's REST protocol.
     Restic,
@@ -75,7 +73,6 @@ impl Protocol {
 
 /// A gateway's settings. The default serves nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Settings {
     /// Each protocol with its address.
     pub listen: Vec<(Protocol, SocketAddr)>,

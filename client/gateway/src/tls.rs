@@ -10,7 +10,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 use potluck_engine::session::VaultFolder;
 use potluck_proto::sync::Mutex;
 use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
@@ -19,7 +20,6 @@ use self::authority::{Authority, Issued};
 use crate::settings::{Settings, SetupError, at};
 
 /// The certificate that the gateway has made for itself.
-#[non_exhaustive]
 pub struct Certificate {
     /// The file that clients are to trust.
     pub file: PathBuf,

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::nightly::Profile;
-
-use crate::session::VaultFolder;
+use potluck_engine::session::VaultFolder;
 
 /// A backup that has not moved for so long may be stuck. It waits a minute itself for a share that it asks.
 const STANDSTILL: Duration = Duration::from_secs(120);

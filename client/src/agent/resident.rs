@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use jiff::tz::TimeZone;
-use potluck_engine::agent::Told;
+use potluck_engine::health::Told;
 use potluck_engine::nightly::{
     AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, awaits_friends,
 };
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Home, VaultFolder};
 use potluck_proto::durable;
 use tokio::task::JoinHandle;
 
@@ -21,7 +22,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::{Activity, Report};
 use crate::machine::{copies, line, now_ms, power};
 use crate::page::Page;
-use crate::session::{Home, VaultFolder};
 
 /// The time between two ticks, while idle and while a worker runs or the page is open.
 const TICK: Duration = Duration::from_secs(2);

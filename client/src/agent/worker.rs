@@ -6,6 +6,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_engine::session::VaultFolder;
 use potluck_proto::os::running_time;
 use potluck_proto::sync::Mutex;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use crate::child::{ChildEvent, each_event};
 use crate::machine::agent::{options, usable};
 use crate::machine::now_ms;
 use crate::os::Group;
-use crate::session::VaultFolder;
 
 /// Most warnings and errors that are kept of one run, and most bytes of a line.
 const SAID_LIMIT: usize = 8;

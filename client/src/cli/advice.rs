@@ -1,12 +1,12 @@
 //! What to type after an error. The library states the fact, and these words follow it.
 
 use potluck_engine::nightly::ProfileError;
+use potluck_engine::session::Absent;
+use potluck_engine::tasks::TaskError;
+use potluck_engine::tasks::prune::STATE;
+use potluck_engine::tasks::selection::FEWEST_DIGITS;
 
 use crate::machine::{MachineError, Obstacle};
-use crate::session::Absent;
-use crate::tasks::TaskError;
-use crate::tasks::prune::STATE;
-use crate::tasks::selection::FEWEST_DIGITS;
 
 /// The end of the error's message, with its first punctuation. It may be empty.
 pub(super) fn after(error: &anyhow::Error) -> String {

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use potluck_engine::session::{Home, VaultFolder};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 use serde_json::json;
 
@@ -24,8 +26,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::Report;
 use crate::machine::job::program;
 use crate::page::thumbnail;
-use crate::session::{Home, VaultFolder};
-use crate::{ExitCode, human};
 
 /// A longer pause is a slip.
 const LONGEST_PAUSE: Duration = Duration::from_secs(90 * 86_400);
@@ -80,15 +80,12 @@ enum AgentCommand {
         name: String,
     },
     /// Set this computer up, with questions and answers as lines of JSON
-    #[cfg(feature = "embedded")]
     #[command(hide = true)]
     Guide,
     /// Do something that a member has asked for on the page, in the same way
-    #[cfg(feature = "embedded")]
     #[command(hide = true)]
     Errand,
     /// Test how this machine's node is reached
-    #[cfg(feature = "embedded")]
     #[command(hide = true)]
     Reach {
         /// First let this member invite too
@@ -173,11 +170,8 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         }
         Some(AgentCommand::AddDevice { name }) => Box::pin(devices::add(context, &name)).await?,
         Some(AgentCommand::RevokeDevice { name }) => Box::pin(devices::revoke(context, &name)).await?,
-        #[cfg(feature = "embedded")]
         Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
-        #[cfg(feature = "embedded")]
         Some(AgentCommand::Errand) => Box::pin(super::setup::errand(context)).await?,
-        #[cfg(feature = "embedded")]
         Some(AgentCommand::Reach { deputy }) => super::setup::reach(context, deputy.as_deref())?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }

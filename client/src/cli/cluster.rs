@@ -1,26 +1,23 @@
 //! `potluck cluster`: its commands, and `status`, which shows the verdict and every node.
 
-#[cfg(feature = "embedded")]
 pub(crate) mod dashboard;
 mod json;
 pub(crate) mod plan;
 pub(crate) mod reports;
 mod risks;
-#[cfg(feature = "embedded")]
 pub(crate) mod simulate;
 mod tables;
 pub(crate) mod verdict;
 
 use clap::Subcommand;
+use potluck_engine::ExitCode;
+use potluck_engine::health::Reports;
 
 use self::plan::Plan;
 use self::reports::{StatusOptions, through_node};
-#[cfg(feature = "embedded")]
 use self::simulate::Simulate;
 use super::context::Context;
 use super::options::Options;
-use crate::ExitCode;
-use crate::tasks::status::Reports;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -29,7 +26,6 @@ pub(super) enum ClusterCommand {
     /// Work out which schemes keep a file readable
     Plan(Plan),
     /// Simulate years of a cluster in seconds, to see losses and repair traffic
-    #[cfg(feature = "embedded")]
     Simulate(Simulate),
 }
 
@@ -38,7 +34,6 @@ impl ClusterCommand {
         match self {
             Self::Status(status) => &status.options,
             Self::Plan(plan) => &plan.options,
-            #[cfg(feature = "embedded")]
             Self::Simulate(simulate) => &simulate.options,
         }
     }
@@ -48,7 +43,6 @@ pub(super) async fn run(context: &Context<'_>, command: ClusterCommand) -> anyho
     match command {
         ClusterCommand::Status(args) => status(context, &args).await,
         ClusterCommand::Plan(plan) => plan::plan(context, plan).await,
-        #[cfg(feature = "embedded")]
         ClusterCommand::Simulate(simulate) => simulate::simulate(context, simulate).await,
     }
 }

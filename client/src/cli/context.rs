@@ -5,7 +5,19 @@ pub(super) mod from;
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
+use potluck_engine::archive::readable_snapshots;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::health::doubts;
+use potluck_engine::human;
+use potluck_engine::human::short;
 use potluck_engine::message::Message;
+use potluck_engine::session::{
+    Committed, Environment, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
+};
+use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::{Notice, Observer, waiting};
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::merge::Conflict;
 use potluck_proto::clocks;
 use zeroize::Zeroizing;
 
@@ -16,17 +28,6 @@ use super::process::Hosted;
 use super::terminal::passphrase;
 use super::terminal::screen::Screen;
 use super::terminal::words::read_words;
-use crate::archive::readable_snapshots;
-use crate::cluster::address::NodeAddress;
-use crate::human::{self, short};
-use crate::session::{
-    Committed, Environment, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
-};
-use crate::tasks::selection::pick_for;
-use crate::tasks::status::doubts;
-use crate::tasks::{Notice, Observer, waiting};
-use crate::vault::keys::VaultSecret;
-use crate::vault::merge::Conflict;
 
 pub(super) struct Context<'a> {
     pub(super) options: Options,

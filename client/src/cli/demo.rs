@@ -17,6 +17,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::session::{Environment, Freshness, Home, Progress, Session, State};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::sheet::RecoverySheet;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
@@ -27,10 +31,6 @@ use self::nodes::Nodes;
 use self::story::{Summary, Teller};
 use super::terminal::meter::Meter;
 use super::terminal::screen::Screen;
-use crate::session::{Environment, Freshness, Home, Progress, Session, State};
-use crate::vault::keyfile::Protection;
-use crate::vault::sheet::RecoverySheet;
-use crate::{ExitCode, human};
 
 const NODES: usize = 12;
 

@@ -2,19 +2,20 @@
 
 use std::io::ErrorKind;
 
+use potluck_engine::ExitCode;
+use potluck_engine::archive::PatternError;
 use potluck_engine::copy::CopyError;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
+use potluck_engine::session::gifts::GiftError;
+use potluck_engine::session::{SessionError, UpdateError};
+use potluck_engine::tasks::TaskError;
+use potluck_engine::vault::VaultError;
 use potluck_gateway::SetupError;
 
 use super::advice;
-use crate::archive::PatternError;
+use crate::explain;
 use crate::machine::MachineError;
-use crate::session::gifts::GiftError;
-use crate::session::{SessionError, UpdateError};
-use crate::tasks::TaskError;
-use crate::vault::VaultError;
-use crate::{ExitCode, explain};
 
 /// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +123,7 @@ mod tests {
     #[test]
     fn each_cause_is_told_once() {
         let cause = || std::io::Error::from(ErrorKind::IsADirectory);
-        let home = crate::session::HomeError::Io { path: "/x/seen".into(), source: cause() };
+        let home = potluck_engine::session::HomeError::Io { path: "/x/seen".into(), source: cause() };
         let text = text(&anyhow::Error::from(SessionError::from(home)).context("while putting"));
         assert_eq!(text, format!("while putting: /x/seen: {}", cause()));
     }
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(code(anyhow::anyhow!("no")), 1);
         let missing: Result<(), _> = Err(SessionError::NotFound("x".into()));
         assert_eq!(code(missing.context("while reading").unwrap_err()), 3);
-        let path = crate::vault::path::file("../x").map_err(VaultError::from).map_err(SessionError::from);
+        let path = potluck_engine::vault::path::file("../x").map_err(VaultError::from).map_err(SessionError::from);
         assert_eq!(code(path.unwrap_err().into()), 2);
         let no_file: Result<(), _> = Err(std::io::Error::from(ErrorKind::NotFound));
         assert_eq!(code(no_file.context("cannot read x").unwrap_err()), 3);

@@ -5,23 +5,22 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use potluck_engine::health::LocalFacts;
+use potluck_engine::archive::paths::{absolute, as_stored};
+use potluck_engine::health::{Computer, LocalFacts};
 use potluck_engine::nightly::unattended;
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Choices, Session, VaultFolder};
+use potluck_engine::vault::gaps::{Gap, GapKind};
+use potluck_engine::vault::path;
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::context::Context;
 use super::failure::{Missing, Usage};
 use super::options::Options;
 use super::terminal::screen::Screen;
-use crate::archive::paths::{absolute, as_stored};
 use crate::machine::agent_folder::AgentFolder;
 use crate::operations::selection::{keep_targets, on_disk};
-use crate::session::home::expanded;
-use crate::session::{Choices, Session, VaultFolder};
-use crate::tasks::status::Computer;
-use crate::vault::gaps::{Gap, GapKind};
-use crate::vault::path;
-use crate::{ExitCode, human};
 
 const UNSAVED: &str = "nothing has changed, as the choice cannot be saved";
 

@@ -7,8 +7,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
-
-use crate::ExitCode;
+use potluck_engine::ExitCode;
 
 /// The first screen's commands, with words for a newcomer.
 const EVERYDAY: [(&str, &str); 15] = [

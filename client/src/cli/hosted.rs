@@ -7,11 +7,11 @@ use std::ffi::OsString;
 use std::sync::Arc;
 
 use clap::Parser;
+use potluck_engine::ExitCode;
 
 use super::process::{CURRENT, Hosted};
 use super::terminal::screen::Screen;
 use super::{Arguments, exit_code, run};
-use crate::ExitCode;
 
 /// How a command has ended.
 #[derive(Debug, Clone)]

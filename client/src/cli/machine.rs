@@ -3,13 +3,13 @@
 mod notices;
 
 use potluck_engine::health::Status;
+use potluck_engine::human;
 use potluck_engine::nightly::Settings;
 
 use self::notices::Worded;
 pub(super) use self::notices::node_command;
 use crate::cli::context::Context;
 use crate::cli::terminal::exposure::tell_of_search;
-use crate::human;
 use crate::machine::host::{Host, Listener, Notice};
 use crate::machine::node::OwnNode;
 

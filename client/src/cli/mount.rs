@@ -2,7 +2,6 @@
 
 mod daemon;
 mod flush;
-#[cfg(feature = "embedded")]
 pub(super) mod leaving;
 mod moved;
 mod options;
@@ -13,6 +12,7 @@ mod teller;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use potluck_engine::ExitCode;
 use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
@@ -24,7 +24,6 @@ use super::failure::{self, Usage};
 use super::options::Options;
 use super::os;
 use super::terminal::screen::Screen;
-use crate::ExitCode;
 use crate::mount::{self, MountError, News, Shows};
 
 /// On macOS no mount point is ever required.
@@ -157,7 +156,7 @@ fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Res
         object["mounted"] = path.to_string_lossy().into();
         return screen.object(&object);
     }
-    let word = crate::human::shell_word(path);
+    let word = potluck_engine::human::shell_word(path);
     let (path, kind) = (path.display(), if ready.read_only { ", read-only" } else { "" });
     screen.remark(match &ready.log {
         Some(log) => format!("mounted at {path}{kind}; potluck umount {word} ends it. Warnings go to {log}"),

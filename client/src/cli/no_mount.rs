@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::ExitCode;
 
 use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::terminal::screen::Screen;
-use crate::ExitCode;
 
 const ENDING: &str = "Ctrl-C in the window of 'potluck mount' disconnects the drive";
 
@@ -42,11 +42,11 @@ pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCod
     Err(Usage(ENDING.into()).into())
 }
 
-#[cfg(feature = "embedded")]
 pub(super) mod leaving {
+    use potluck_engine::session::VaultFolder;
+
     use super::Context;
     use crate::operations::leave::{MountOutcome, StagedChanges};
-    use crate::session::VaultFolder;
 
     pub(crate) async fn settle(_: &Context<'_>, _: &VaultFolder, _: StagedChanges) -> anyhow::Result<MountOutcome> {
         Ok(MountOutcome::NothingUploaded)
@@ -54,8 +54,9 @@ pub(super) mod leaving {
 }
 
 pub(super) mod staged {
+    use potluck_engine::session::{Session, VaultFolder};
+
     use super::{Context, Screen};
-    use crate::session::{Session, VaultFolder};
 
     pub(crate) async fn waits(_: &Screen, _: &VaultFolder) -> Vec<(String, bool)> {
         Vec::new()

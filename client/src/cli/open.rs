@@ -1,19 +1,19 @@
 //! `potluck open`: starts the node and the agent if need be, and shows its page.
 
 use clap::Args;
+use potluck_engine::ExitCode;
 use potluck_engine::nightly::unattended;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{HomeError, SessionError, VaultFolder};
 use serde_json::json;
 
 use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::os;
-use crate::ExitCode;
 use crate::machine::agent::OwnAgent;
 use crate::machine::agent_folder::{AgentFolder, Running};
 use crate::machine::job::program;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{HomeError, SessionError, VaultFolder};
 
 #[derive(Debug, Args)]
 pub(super) struct Open {
@@ -41,7 +41,7 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
 pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
     let vault = match context.folder() {
         // The page sets this computer up.
-        Err(SessionError::Home(HomeError::NoVault(_))) if cfg!(feature = "embedded") && context.vault.is_none() => {
+        Err(SessionError::Home(HomeError::NoVault(_))) if context.vault.is_none() => {
             context.home.vault(DEFAULT_VAULT)?
         }
         found => found?,
@@ -58,7 +58,6 @@ pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
 
 /// Starts all that does not start by itself after a reboot. The node comes first, as a backup may be due at once.
 pub(super) fn start_with_node(context: &Context<'_>) -> anyhow::Result<Running> {
-    #[cfg(feature = "embedded")]
     super::machine::resume_node(context);
     start(context)
 }

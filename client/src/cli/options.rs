@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::nightly::{ProfileError, Section, speed_limit};
+use potluck_engine::session::home::{HOME_VARIABLE, expanded};
 use potluck_proto::human::ByteSize;
-
-use crate::cluster::address::NodeAddress;
-use crate::session::home::{HOME_VARIABLE, expanded};
 
 /// Environment variable that names the vault.
 pub(super) const VAULT_VARIABLE: &str = "POTLUCK_VAULT";
@@ -58,7 +57,7 @@ pub(super) struct Which {
     #[arg(long, value_name = "ID")]
     pub(super) snapshot: Option<String>,
     /// Read the vault as it was at this time: 2026-12-19, '2026-12-19 10:30' or 2026-12-19T10:30:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::dates::parse, conflicts_with = "certain")]
+    #[arg(long, value_name = "TIME", value_parser = potluck_engine::dates::parse, conflicts_with = "certain")]
     pub(super) at: Option<u64>,
     /// Fail rather than read a state that may not be the newest
     #[arg(long)]

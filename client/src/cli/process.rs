@@ -3,11 +3,10 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use potluck_engine::session::Environment;
 use potluck_process::output;
 use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
-
-use crate::session::Environment;
 
 tokio::task_local! {
     pub(super) static CURRENT: Option<Arc<Hosted>>;

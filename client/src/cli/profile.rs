@@ -13,7 +13,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::dates::time_of_day;
 use potluck_engine::nightly::{AgentFile, Done, Journal, News, Profile, Record, StepKind, lacks_key, nightly_vault};
+use potluck_engine::session::Home;
+use potluck_engine::session::home::expanded;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 
 pub(super) use self::running::ProfileRun;
@@ -22,13 +26,9 @@ use super::context::Context;
 use super::failure;
 use super::options::Options;
 use super::terminal::screen::Screen;
-use crate::dates::time_of_day;
 use crate::machine::job::{Job, program};
 use crate::machine::now_ms;
 use crate::machine::power::on_battery;
-use crate::session::Home;
-use crate::session::home::expanded;
-use crate::{ExitCode, human};
 
 /// The default profile.
 const FILE: &str = "potluck.toml";

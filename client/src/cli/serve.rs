@@ -10,6 +10,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use potluck_engine::session::VaultFolder;
+use potluck_engine::session::home::expanded;
+use potluck_engine::{ExitCode, human};
 use potluck_gateway::{Certificate, Doors, Keys, Protocol, Settings};
 use potluck_proto::text;
 use serde_json::json;
@@ -19,9 +22,6 @@ use super::failure::Usage;
 use super::options::Options;
 use super::{open, signalled};
 use crate::machine::gateway::Presence;
-use crate::session::VaultFolder;
-use crate::session::home::expanded;
-use crate::{ExitCode, human};
 
 /// How long the agent may take to start or stop the gateway.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -15,8 +15,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use potluck_engine::agent::Settings;
-use potluck_engine::nightly::waits_for_first_friend;
+use potluck_engine::dates::time_of_day;
+use potluck_engine::human::short;
+use potluck_engine::nightly::{Settings, waits_for_first_friend};
+use potluck_engine::session::VaultFolder;
+use potluck_engine::session::home::expanded;
+use potluck_engine::{ExitCode, human};
 use potluck_node::config::Switch;
 use potluck_node::control::{About, Setting};
 use potluck_proto::human::{ByteSize, Span};
@@ -41,14 +45,9 @@ use super::terminal::table::Table;
 use super::terminal::words::whole_sheet;
 use super::terminal::{passphrase, prompt};
 use super::vault::tell_of_theft;
-use crate::ExitCode;
-use crate::dates::time_of_day;
-use crate::human::{self, short};
 use crate::machine::host::Passphrase;
 use crate::machine::node::usual_folder;
 use crate::operations::ways::{self, Arrived, Way, Wishes};
-use crate::session::VaultFolder;
-use crate::session::home::expanded;
 
 #[derive(Debug, Args)]
 pub(super) struct Join {

@@ -4,6 +4,11 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use potluck_engine::session::{Recovered, Session, SessionError, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
+use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use potluck_proto::durable;
 use zeroize::Zeroizing;
 
@@ -12,11 +17,6 @@ use crate::cli::failure::{NoKey, Usage};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::words::{whole_sheet, words_or_sheet};
 use crate::cli::terminal::{prompt, qr};
-use crate::session::{Recovered, Session, SessionError, VaultFolder};
-use crate::tasks::waiting;
-use crate::vault::keyfile::Protection;
-use crate::vault::keys::{VaultSecret, WORD_COUNT};
-use crate::vault::sheet::{RecoverySheet, SheetError};
 
 /// How often a wrong word may be typed back.
 const TRIES: usize = 3;
@@ -178,8 +178,9 @@ impl Drop for NewSheet {
 #[cfg(unix)]
 #[cfg(test)]
 mod tests {
+    use potluck_engine::ExitCode;
+
     use super::*;
-    use crate::ExitCode;
     use crate::cli::failure::Failure;
 
     #[test]

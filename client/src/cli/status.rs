@@ -13,6 +13,8 @@ use std::time::Duration;
 use clap::Args;
 use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
 use potluck_engine::nightly::{self, AgentFile, Settings};
+use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::shares::Account;
 use serde_json::json;
 
@@ -22,11 +24,8 @@ use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
 use crate::machine::agent_report::Report;
-use crate::machine::copies;
 use crate::machine::gateway::Serving;
-use crate::machine::scheduled;
-use crate::session::{Session, VaultFolder};
-use crate::{ExitCode, human};
+use crate::machine::{copies, scheduled};
 
 /// Most members in the table of shares. JSON has all.
 const ACCOUNTS_SHOWN: usize = 12;
@@ -124,9 +123,7 @@ pub(super) async fn unattended(context: &Context<'_>, patience: Option<Duration>
     Ok(status)
 }
 
-#[cfg_attr(not(feature = "embedded"), expect(unused_variables, reason = "such a program has no node"))]
 fn look_for_own_node(context: &Context<'_>, status: &mut Status) {
-    #[cfg(feature = "embedded")]
     if status.may_miss_a_node() {
         super::machine::note_absent_node(context, status);
     }

@@ -13,7 +13,15 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use owo_colors::Style;
+use potluck_engine::health::doubts;
 use potluck_engine::nightly::Record;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{HomeError, Session, SessionError, State, VaultFolder};
+use potluck_engine::tasks::rollback::Comparison;
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::cert::Rights;
 use potluck_proto::invite::{Invitation, Opens, ShortToken, TokenError};
 use potluck_proto::planner::Planner;
@@ -23,7 +31,6 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::holds::Holds;
-#[cfg(feature = "embedded")]
 pub(super) use self::recover::{tell_of_theft, theft_advice};
 use super::context::Context;
 use super::failure::{NoKey, Usage};
@@ -34,14 +41,6 @@ use super::terminal::prompt::{self, agree};
 use super::terminal::screen::Screen;
 use super::terminal::table::{Cell, Table};
 use super::upkeep::recode::{self, Recode};
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{HomeError, Session, SessionError, State, VaultFolder};
-use crate::tasks::rollback::Comparison;
-use crate::tasks::status::doubts;
-use crate::tasks::waiting;
-use crate::vault::keyfile::{Cost, Protection};
-use crate::vault::token::{DeviceToken, DeviceTokenError};
-use crate::{ExitCode, human};
 
 /// The file size, in bytes, for which readability is shown.
 const SAMPLE_FILE: u64 = 1 << 30;

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use potluck_engine::agent::{AgentFile, Journal, Settings, Told};
+use potluck_engine::health::Told;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::{Profile, unattended};
+use potluck_engine::nightly::{AgentFile, Journal, Profile, Settings, unattended};
+use potluck_engine::session::{Choices, Home, VaultFolder};
 use potluck_proto::os::Termination;
 use potluck_proto::transport::dht::BOOTSTRAP_VARIABLE;
 
@@ -15,7 +16,6 @@ use super::job;
 use super::os::Login;
 use super::waiting::{FOR_AGENT, patiently};
 use crate::machine::agent_folder::{AgentFolder, LOG, Running};
-use crate::session::{Choices, Home, VaultFolder};
 
 /// The agent of one folder of vaults.
 pub(crate) struct OwnAgent {
@@ -156,7 +156,6 @@ impl OwnAgent {
     }
 }
 
-#[cfg(feature = "embedded")]
 impl OwnAgent {
     /// Ends its care for these vaults, and removes it if it has no other.
     pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {

@@ -5,14 +5,14 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use potluck_engine::human;
+use potluck_engine::session::{Home, VaultFolder};
 use potluck_proto::{durable, os};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::now_ms;
-use crate::human;
-use crate::session::{Home, VaultFolder};
 
 pub(crate) const LOG: &str = "log";
 const LOCK: &str = "lock";
@@ -147,10 +147,7 @@ impl AgentFolder {
         let until_ms = if time.is_zero() { 0 } else { now_ms().saturating_add(time.as_millis() as u64) };
         durable::make_folder(&self.0)?;
         durable::replace(&self.path(PAUSE), until_ms.to_string().as_bytes())?;
-        #[cfg(feature = "embedded")]
-        return Ok((until_ms, crate::machine::node::pause(&self.0.with_file_name(""), until_ms, now_ms()).err()));
-        #[cfg(not(feature = "embedded"))]
-        Ok((until_ms, None))
+        Ok((until_ms, crate::machine::node::pause(&self.0.with_file_name(""), until_ms, now_ms()).err()))
     }
 
     /// Becomes the one run that works for a vault, for as long as the file is open.

@@ -1,16 +1,18 @@
 //! What the agent does, did and waits for, for `status`, the page and the metrics.
 
 use jiff::tz::TimeZone;
-use potluck_engine::agent::{AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, Settings, Told};
-use potluck_engine::nightly::{SelectionLog, add_gaps};
+use potluck_engine::health::Told;
+use potluck_engine::human;
+use potluck_engine::nightly::{
+    AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, add_gaps,
+};
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Choices, VaultFolder};
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::agent_folder::AgentFolder;
-use crate::human;
-use crate::session::{Choices, VaultFolder};
 
 /// The part that only the running agent knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -3,20 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_engine::agent::{AgentFile, Journal};
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::disks::{MountedDisks, ask_within};
+use potluck_engine::human;
 use potluck_engine::message::Message;
-use potluck_engine::nightly::Profile;
+use potluck_engine::nightly::{AgentFile, Journal, Profile};
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Copies, KeptCopy, VaultFolder};
 use potluck_proto::id::VaultId;
 use potluck_proto::os::canonical;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::{MachineError, step, step_with};
-use crate::human;
-use crate::session::home::expanded;
-use crate::session::{Copies, KeptCopy, VaultFolder};
 
 /// Enough for a disk to spin up.
 const LOOK_DEADLINE: Duration = Duration::from_secs(20);

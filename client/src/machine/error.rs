@@ -1,16 +1,13 @@
 //! Why this machine was not set up or taken down. Every step can be tried again.
 
-#![cfg_attr(not(feature = "embedded"), allow(dead_code, reason = "without a node, only the timers can fail"))]
-
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
-
-use crate::session::{HomeError, SessionError};
-use crate::{ExitCode, human};
+use potluck_engine::session::{HomeError, SessionError};
+use potluck_engine::{ExitCode, human};
 
 type Cause = Box<dyn Error + Send + Sync>;
 
@@ -28,7 +25,6 @@ pub(crate) enum MachineError {
     #[error("{0}")]
     Process(String),
     /// The node has not carried a request out.
-    #[cfg(feature = "embedded")]
     #[error(transparent)]
     Node(#[from] potluck_node::control::ControlError),
     /// An answer or a wish cannot be taken.

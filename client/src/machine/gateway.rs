@@ -3,10 +3,9 @@
 use std::fs::{File, TryLockError};
 use std::io;
 
+use potluck_engine::session::VaultFolder;
 use potluck_gateway::Settings;
 use potluck_proto::durable;
-
-use crate::session::VaultFolder;
 
 /// A lock that the agent's gateway holds while it listens.
 pub(crate) struct Presence(File);

@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use potluck_engine::message::Message;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{Environment, Home, HomeError, Session, SessionError, VaultFolder};
+use potluck_engine::tasks::theft::Exposure;
+use potluck_engine::tasks::{Observer, waiting};
+use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::human::Address;
 use potluck_proto::member::Fate;
 use zeroize::Zeroizing;
 
 use super::MachineError;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Environment, Home, HomeError, Session, SessionError, VaultFolder};
-use crate::tasks::theft::Exposure;
-use crate::tasks::{Observer, waiting};
-use crate::vault::keys::VaultSecret;
 
 /// A vault's passphrase. `None` if it has none, or if there is nobody to ask.
 pub(crate) type Passphrase = Option<Zeroizing<String>>;

@@ -6,8 +6,14 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use potluck_engine::agent::Settings;
+use potluck_engine::archive::readable_snapshots;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::nightly::Settings;
 use potluck_engine::recovery::{Recovery, ShutOut};
+use potluck_engine::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::control::{About, Admits, Decision, InviteTerms, Readmission, Request, Setting};
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
@@ -20,12 +26,6 @@ use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use super::nightly::Nightly;
 use super::node::OwnNode;
 use super::os::service;
-use crate::archive::readable_snapshots;
-use crate::cluster::address::NodeAddress;
-use crate::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest};
-use crate::tasks::waiting;
-use crate::vault::keyfile::{Cost, Protection};
-use crate::vault::sheet::RecoverySheet;
 
 /// An empty file that is there once the owner has the recovery sheet.
 const SHEET_SHOWN: &str = "sheet.shown";

@@ -6,7 +6,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use potluck_engine::dates::time_of_day;
 use potluck_engine::nightly::{News, Profile, ProfileError, Record, SelectionLog, Settings};
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{Session, SessionError, Speed, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::keyfile::Protection;
 use potluck_proto::human::ByteSize;
 use toml::Table;
 
@@ -15,11 +20,6 @@ use super::host::{Host, Notice};
 use super::job::{self, Job};
 use super::retiring::Retiring;
 use super::service;
-use crate::dates::time_of_day;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Session, SessionError, Speed, VaultFolder};
-use crate::tasks::waiting;
-use crate::vault::keyfile::Protection;
 
 pub(crate) struct Nightly {
     profile: PathBuf,

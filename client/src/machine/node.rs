@@ -8,7 +8,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use potluck_engine::human;
 use potluck_engine::message::Message;
+use potluck_engine::session::Home;
+use potluck_engine::session::home::expanded;
 use potluck_node::control::{About, ControlError, InviteTerms, Invited, NodeFacts, Reply, Request};
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::shelves;
@@ -18,8 +21,6 @@ use potluck_proto::text::phrase;
 use potluck_proto::{durable, os};
 use zeroize::Zeroizing;
 
-use super::OWN_NODE as OWN;
-use super::container;
 use super::elevation::{self, Ended};
 use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
@@ -27,10 +28,8 @@ use super::job::program;
 use super::os::{service, service_data};
 use super::service::erase_node;
 use super::waiting::{FOR_NODE, patiently};
-use crate::human;
+use super::{OWN_NODE as OWN, container};
 use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
-use crate::session::Home;
-use crate::session::home::expanded;
 
 /// In the folder of the vaults: the log and the process id of a node that is no service.
 const LOG: &str = ".node.log";

@@ -2,40 +2,38 @@
 //!
 //! The modules of Linux say what each function is for.
 
-#![cfg_attr(not(feature = "embedded"), allow(dead_code, reason = "only a join installs anything"))]
-
 #[cfg(all(unix, not(target_os = "macos")))]
 mod freedesktop;
 #[cfg_attr(windows, path = "os/windows_inhibitor.rs")]
 pub(super) mod inhibitor;
 #[cfg(target_os = "macos")]
 mod launchd;
-#[cfg(all(target_os = "macos", feature = "embedded"))]
+#[cfg(target_os = "macos")]
 pub(crate) mod launchd_node;
 #[cfg_attr(windows, path = "os/windows_power.rs")]
 pub(crate) mod power;
-#[cfg(all(unix, not(target_os = "macos"), feature = "embedded"))]
+#[cfg(all(unix, not(target_os = "macos")))]
 pub(crate) mod systemd;
-#[cfg(all(windows, feature = "embedded"))]
+#[cfg(windows)]
 mod windows_host;
 #[cfg(windows)]
 mod windows_logon;
-#[cfg(all(windows, feature = "embedded"))]
+#[cfg(windows)]
 pub(crate) mod windows_node;
 
 #[cfg(all(unix, not(target_os = "macos")))]
 use self::freedesktop as session;
 #[cfg(target_os = "macos")]
 use self::launchd as session;
-#[cfg(all(target_os = "macos", feature = "embedded"))]
+#[cfg(target_os = "macos")]
 pub(crate) use self::launchd_node as service;
 pub(super) use self::session::Login;
 pub(crate) use self::session::{service_data, service_log};
-#[cfg(all(unix, not(target_os = "macos"), feature = "embedded"))]
+#[cfg(all(unix, not(target_os = "macos")))]
 pub(crate) use self::systemd as service;
 #[cfg(windows)]
 use self::windows_logon as session;
-#[cfg(all(windows, feature = "embedded"))]
+#[cfg(windows)]
 pub(crate) use self::windows_node as service;
 
 /// The percentage below which a battery is low.

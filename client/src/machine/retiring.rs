@@ -5,13 +5,13 @@
 
 use std::path::PathBuf;
 
+use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::tasks::waiting;
 use potluck_proto::durable;
 use potluck_proto::id::DeviceId;
 
 use super::error::{MachineError, at, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase};
-use crate::session::{Session, VaultFolder};
-use crate::tasks::waiting;
 
 /// The devices of one vault that wait to be revoked.
 pub(crate) struct Retiring {

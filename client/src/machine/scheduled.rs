@@ -5,16 +5,15 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use potluck_engine::agent::Settings;
-use potluck_engine::nightly::Record;
+use potluck_engine::health::ScheduledBackup;
+use potluck_engine::human;
+use potluck_engine::nightly::{Record, Settings};
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{Environment, VaultFolder};
 
 use super::job;
-use crate::human;
 use crate::machine::agent_folder::AgentFolder;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Environment, VaultFolder};
-use crate::tasks::status::ScheduledBackup;
 
 /// How long systemd may take to answer.
 const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);

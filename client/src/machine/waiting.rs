@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 /// How long a node may take to start or to stop.
-#[cfg(feature = "embedded")]
 pub(super) const FOR_NODE: Duration = Duration::from_secs(120);
 
 /// The same for the agent.

@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use potluck_engine::session::home::STAGING;
 use potluck_proto::durable;
 
 use super::error::MountError;
-use crate::session::home::STAGING;
 
 const ANCHOR: &str = "anchor";
 const NOTE: &str = "staging.elsewhere";

@@ -7,6 +7,8 @@
 use std::io;
 
 use potluck_engine::erase::LivePath;
+use potluck_engine::human;
+use potluck_engine::session::Session;
 use potluck_engine::volume::settings::Settings;
 use potluck_engine::volume::staging::{Scope, Staging};
 use tokio::sync::mpsc;
@@ -17,8 +19,6 @@ use super::error::MountError;
 use super::keeper::Keeper;
 use super::news::EVENTS_LIMIT;
 use super::place::{Claim, Place};
-use crate::human;
-use crate::session::Session;
 
 /// How often a staging is claimed. Its process may be just about to end.
 const ATTEMPTS: usize = 3;

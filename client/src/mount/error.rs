@@ -3,12 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::ExitCode;
-use crate::human;
-use crate::session::SessionError;
+use potluck_engine::session::SessionError;
 use potluck_engine::volume::UploadError;
 use potluck_engine::volume::staging::StagingError;
 use potluck_engine::volume::takeover::TakeoverError;
+use potluck_engine::{ExitCode, human};
 
 /// Why a mount, or a command on one, failed. Staged changes are kept in every case.
 #[derive(Debug, thiserror::Error)]

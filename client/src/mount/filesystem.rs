@@ -17,6 +17,11 @@ use fuser::{
     Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
     ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, WriteFlags, XattrFlags,
 };
+use potluck_engine::vault::entry::{Entry, Kind, TARGET_LIMIT};
+use potluck_engine::volume::view::{
+    Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
+};
+use potluck_engine::volume::{Volume, VolumeError};
 use potluck_proto::sync::Mutex;
 use rustix::fs::OFlags;
 use tokio::runtime::Handle;
@@ -27,11 +32,6 @@ use super::suspend::SuspendWatch;
 use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
 use super::writers::OpenWriters;
-use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
-use potluck_engine::volume::view::{
-    Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
-};
-use potluck_engine::volume::{Volume, VolumeError};
 
 /// Most requests that wait at once.
 const AT_ONCE: usize = 256;
@@ -478,7 +478,6 @@ impl Filesystem for Mounted {
         reply: ReplyEmpty,
     ) {
         use fuser::FallocateFlags;
-
         use potluck_engine::volume::view::Allocation;
 
         let zeroing = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_ZERO_RANGE;

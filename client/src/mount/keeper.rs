@@ -5,6 +5,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_engine::session::{Session, State};
+use potluck_engine::volume::settings::Settings;
+use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::{Event, Volume};
 use tokio::net::UnixListener;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -16,10 +20,6 @@ use super::error::MountError;
 use super::kernel::Attachment;
 use super::news::{News, amount};
 use super::place::Place;
-use crate::session::{Session, State};
-use potluck_engine::volume::settings::Settings;
-use potluck_engine::volume::staging::{Scope, Staging};
-use potluck_engine::volume::{Event, Volume};
 
 /// Most callers that are served at once. Others wait in the kernel's queue.
 const CALLERS_LIMIT: usize = 64;

@@ -12,6 +12,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fuser::{Config, MountOption, SessionACL};
+use potluck_engine::os::mount_table;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::session::home::OF_MOUNTS;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,9 +22,6 @@ use tokio::time::timeout;
 use super::error::{MountError, own_thread};
 use super::filesystem::Mounted;
 use super::news::News;
-use crate::session::VaultFolder;
-use crate::session::home::OF_MOUNTS;
-use potluck_engine::os::mount_table;
 
 const DEVICE: &str = "/dev/fuse";
 

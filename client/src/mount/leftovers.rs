@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+use potluck_engine::ExitCode;
+use potluck_engine::os::mount_table;
+use potluck_engine::session::Session;
+use potluck_engine::volume::settings::Settings;
+use potluck_engine::volume::staging::{Scope, Staging};
+use potluck_engine::volume::takeover::Takeover;
 use tokio::sync::mpsc;
 
 use super::control::Request;
@@ -9,12 +15,6 @@ use super::error::MountError;
 use super::keeper::Keeper;
 use super::news::{EVENTS_LIMIT, News};
 use super::place::{Claim, Place};
-use crate::ExitCode;
-use crate::session::Session;
-use potluck_engine::os::mount_table;
-use potluck_engine::volume::settings::Settings;
-use potluck_engine::volume::staging::{Scope, Staging};
-use potluck_engine::volume::takeover::Takeover;
 
 /// The first and the longest pause between attempts in the background.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);

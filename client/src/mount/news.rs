@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
-use super::place::Place;
-use crate::human;
+use potluck_engine::human;
 use potluck_engine::volume::Event;
 use potluck_engine::volume::staging::Waiting;
+
+use super::place::Place;
 
 /// Most events that wait to be told.
 pub(super) const EVENTS_LIMIT: usize = 256;

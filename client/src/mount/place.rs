@@ -11,6 +11,10 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::human;
+use potluck_engine::session::home::STAGING;
+use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::volume::staging::{Staging, StagingError};
 use potluck_proto::durable;
 use potluck_proto::id::VaultId;
 use tokio::net::UnixListener;
@@ -19,10 +23,6 @@ use tokio::time::{Instant, sleep};
 use super::anchor;
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, own_thread};
-use crate::human;
-use crate::session::home::STAGING;
-use crate::session::{Session, VaultFolder};
-use potluck_engine::volume::staging::{Staging, StagingError};
 
 /// The file with the vault's id, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";

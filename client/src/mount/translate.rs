@@ -3,8 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
-
-use crate::vault::entry::Kind;
+use potluck_engine::vault::entry::Kind;
 use potluck_engine::volume::VolumeError;
 use potluck_engine::volume::view::{NewTime, Stat, nanoseconds};
 

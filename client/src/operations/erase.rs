@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, Rewritten, exclusions};
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Copies, Home, Progress, Session};
+use potluck_engine::tasks::{Observer, waiting};
 use potluck_proto::text::same_name;
 
-use crate::human;
 use crate::machine::MachineError;
 use crate::machine::agent_folder::AgentFolder;
 #[cfg(unix)]
 use crate::mount::erasing::{self as stagings, StagingsErased};
 use crate::os::names;
-use crate::session::{Copies, Home, Progress, Session};
-use crate::tasks::{Observer, waiting};
 
 /// Windows has no stagings.
 #[cfg(not(unix))]

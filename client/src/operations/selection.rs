@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use potluck_engine::archive::paths::as_stored;
+use potluck_engine::archive::{PathKind, Pattern, Patterns, Source};
 use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
+use potluck_engine::session::VaultFolder;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::paths::as_stored;
-use crate::archive::{PathKind, Pattern, Patterns, Source};
 use crate::machine::now_ms;
 use crate::os::{self, names};
-use crate::session::VaultFolder;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -56,7 +56,10 @@ pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<V
     };
     ensure!(
         !targets.is_empty(),
-        Message::plain(format!("no link at {} leads out of the folders that are kept", crate::human::path(&path)))
+        Message::plain(format!(
+            "no link at {} leads out of the folders that are kept",
+            potluck_engine::human::path(&path)
+        ))
     );
     let targets = Vec::from_iter(targets);
     keep_folders(vault, &targets).map(|()| targets)
@@ -67,7 +70,7 @@ pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::
     let mut selection = Selection::read(vault)?;
     for folder in folders {
         let name = as_stored(folder).to_str().map(String::from);
-        let name = name.with_context(|| format!("the name {} is not UTF-8", crate::human::path(folder)))?;
+        let name = name.with_context(|| format!("the name {} is not UTF-8", potluck_engine::human::path(folder)))?;
         if !selection.folders.contains(&name) {
             selection.folders.push(name);
         }
@@ -99,7 +102,7 @@ impl Selection {
         for folder in &added {
             ensure!(
                 on_disk(folder.as_ref()).is_some_and(|folder| folder.exists()),
-                Message::plain(format!("there is no folder {}", crate::human::name(folder.as_bytes())))
+                Message::plain(format!("there is no folder {}", potluck_engine::human::name(folder.as_bytes())))
             );
         }
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;

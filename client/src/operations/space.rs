@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_proto::club::Consequences;
 use potluck_proto::human::ByteSize;
 
-use crate::human;
 use crate::machine::MachineError;
 use crate::machine::join::{Join, JoinOptions};
 

@@ -17,8 +17,13 @@ mod words;
 
 use std::path::PathBuf;
 
+use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Choices, Session, SessionError};
+use potluck_engine::tasks::theft::LockedOut;
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
 use potluck_node::control::{About, Setting};
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::{Invitation, Opens, ShortToken};
@@ -38,16 +43,11 @@ pub(crate) use self::paper::{PaperBlock, PrintedPaper};
 pub(crate) use self::planning::as_of;
 use self::succession::Succession;
 pub(crate) use self::succession::cluster_key;
-use crate::cluster::address::NodeAddress;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::error::{MachineError, step};
 use crate::machine::host::{Host, Notice};
 use crate::machine::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
 use crate::operations::govern::Governor;
-use crate::session::{Choices, Session, SessionError};
-use crate::tasks::theft::LockedOut;
-use crate::tasks::waiting;
-use crate::vault::token::{DeviceToken, DeviceTokenError};
 
 /// How this computer gets in.
 pub(crate) enum Way {

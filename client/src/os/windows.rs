@@ -28,7 +28,7 @@ const STACK: usize = 16 << 20;
 pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
     if std::env::args_os().any(|argument| has_swallowed_its_quote(&argument.to_string_lossy())) {
         eprintln!(r#"potluck: Windows misreads \" at a path's end. Nothing was done: drop that backslash"#);
-        return crate::ExitCode::Usage.number().into();
+        return potluck_engine::ExitCode::Usage.number().into();
     }
     // A node in the background would keep the caller's pipes open for ever.
     [io::stdin().as_handle(), io::stdout().as_handle(), io::stderr().as_handle()]

@@ -7,7 +7,14 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use potluck_engine::human;
 use potluck_engine::nightly::Profile;
+use potluck_engine::session::{Session, SessionError, VaultFolder};
+use potluck_engine::tasks::browse;
+use potluck_engine::tasks::browse::{Hit, Query, Source};
+use potluck_engine::vault::attributes::Attributes;
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::path;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -15,12 +22,7 @@ use tokio::sync::mpsc;
 use super::deleted;
 use super::files::media_type;
 use super::visit::{Item, Key, Opened};
-use crate::session::{Session, SessionError, VaultFolder};
-use crate::tasks::browse::{self, Hit, Query, Source};
-use crate::vault::attributes::Attributes;
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::path;
-use crate::{explain, human};
+use crate::explain;
 
 /// Most entries in one answer about a folder, and in a search.
 const PAGE: usize = 120;

@@ -8,10 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use potluck_engine::agent::{Settings, masked};
 use potluck_engine::health::Dismissals;
 use potluck_engine::message::Message;
+use potluck_engine::nightly::{Settings, masked};
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Choices, Copies, Session, VaultFolder};
 use potluck_engine::tasks::storage::room_use;
+use potluck_engine::vault::gaps::GapKind;
 use potluck_proto::cert::Rights;
 use potluck_proto::notice::Targets;
 use serde::Deserialize;
@@ -26,9 +29,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::Report;
 use crate::machine::{copies, now_ms};
 use crate::operations::selection::{Selection, keep_targets};
-use crate::session::home::expanded;
-use crate::session::{Choices, Copies, Session, VaultFolder};
-use crate::vault::gaps::GapKind;
 
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
@@ -110,7 +110,9 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::KeepTargets { path } => {
             let own = vault.clone();
             let targets = tokio::task::spawn_blocking(move || keep_targets(&own, &path)).await??;
-            folder.request(vault).map(|()| targets.iter().map(|target| crate::human::path(target)).collect())?
+            folder
+                .request(vault)
+                .map(|()| targets.iter().map(|target| potluck_engine::human::path(target)).collect())?
         }
         Call::Choose { restores_only, tells_club } => json!(Choices::change(vault, |it| {
             (it.restores_only, it.tells_club) =
@@ -251,7 +253,7 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
 
 async fn devices(session: &Session) -> anyhow::Result<Value> {
     let all = session.devices(&Box::pin(session.state()).await?).await?;
-    let nightly = session.folder().nightly_home().vault(crate::session::home::DEFAULT_VAULT)?.device().ok();
+    let nightly = session.folder().nightly_home().vault(potluck_engine::session::home::DEFAULT_VAULT)?.device().ok();
     let all = all.iter().map(|device| {
         let (id, rights) = (device.cert.device(), device.cert.rights());
         json!({

@@ -6,11 +6,12 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use potluck_engine::os::names;
+use potluck_engine::session::{Session, SessionError};
+use potluck_engine::tasks::browse;
+use potluck_engine::tasks::browse::{Hit, Query, Source};
+use potluck_engine::vault::path;
 
 use super::visit::Opened;
-use crate::session::{Session, SessionError};
-use crate::tasks::browse::{self, Hit, Query, Source};
-use crate::vault::path;
 
 /// A disk that is unplugged inside a kept folder looks deleted too. So these files get only a part of the hits.
 const MOST: usize = 250;

@@ -9,14 +9,14 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream;
+use potluck_engine::session::Reader;
+use potluck_engine::tasks::{Unobserved, dump};
+use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::path;
 use tokio::sync::mpsc;
 
 use super::visit::{Ticket, Visit};
 use crate::machine::awake::StayAwake;
-use crate::session::Reader;
-use crate::tasks::{Unobserved, dump};
-use crate::vault::entry::Kind;
-use crate::vault::path;
 
 /// The types that are shown, each with its endings. HTML and SVG are text.
 const TYPES: [(&str, &str); 15] = [

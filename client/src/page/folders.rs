@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use potluck_engine::archive::paths::as_stored;
 use potluck_engine::message::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::archive::paths::as_stored;
 use crate::operations::selection::on_disk;
 
 const FOLDERS_LIMIT: usize = 2000;
@@ -24,7 +24,7 @@ pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
     let Some(path) = on_disk(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
     let entries = fs::read_dir(&path)
-        .with_context(|| Message::plain(format!("{} cannot be read", crate::human::path(&path))))?
+        .with_context(|| Message::plain(format!("{} cannot be read", potluck_engine::human::path(&path))))?
         .flatten();
     let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.path() != own);
     let mut names =

@@ -7,8 +7,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use potluck_engine::agent::Settings;
 use potluck_engine::message::Message;
+use potluck_engine::nightly::Settings;
+use potluck_engine::session::VaultFolder;
 use potluck_proto::sync::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -20,7 +21,6 @@ use zeroize::Zeroizing;
 use crate::child::{ChildEvent, WITH_MESSAGES, each_event};
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::{FOR_PAGE, agent};
-use crate::session::VaultFolder;
 
 /// Most bytes of a line from the process, and most warnings of each sort that are kept.
 const LINE_LIMIT: u64 = 4 << 20;

@@ -8,16 +8,17 @@ use aws_lc_rs::digest::{SHA256, digest};
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use potluck_engine::archive::Secret;
+use potluck_engine::session::home::DEFAULT_VAULT;
 use potluck_proto::durable;
 use potluck_proto::sync::Mutex;
 use potluck_web::Bounded;
-use rustls::pki_types::{CertificateDer, pem::PemObject};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
 
 use super::{LIMITS, Page, guard};
-use crate::archive::Secret;
 use crate::machine::agent_folder::{AgentFolder, is_same, secret};
-use crate::session::home::DEFAULT_VAULT;
 
 /// The variable with the address to listen on.
 const VARIABLE: &str = "POTLUCK_PAGE";
@@ -51,7 +52,7 @@ impl Lan {
         }
         let tls = potluck_web::tls_from(&chain, &key).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let hash = digest(&SHA256, &CertificateDer::from_pem_file(&chain).map_err(io::Error::other)?);
-        let (listens, fingerprint) = (listener.local_addr()?, crate::human::hex(hash.as_ref()));
+        let (listens, fingerprint) = (listener.local_addr()?, potluck_engine::human::hex(hash.as_ref()));
         let lan = Self { listens, fingerprint, code: Mutex::new(secret()) };
         Ok(Some((lan, Bounded::new(listener, Some(Arc::new(tls).into()), LIMITS))))
     }
@@ -59,7 +60,6 @@ impl Lan {
     /// Writes the address with the present code into the log.
     pub(super) fn announce(&self) {
         let place = self.listens;
-        #[cfg(feature = "embedded")]
         let place = crate::operations::ways::in_the_house(place);
         let (code, fingerprint) = (self.code.lock(), &self.fingerprint);
         // The log's filter must not hide the only way in.

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use potluck_engine::archive::{Displacer, Event, size_of};
+use potluck_engine::human;
 use potluck_engine::message::Message;
+use potluck_engine::tasks::browse::{Placing, PutBack};
 use potluck_proto::durable;
 
 use super::visit::{Item, Opened, Putting, Visit};
-use crate::archive::{Displacer, Event, size_of};
+use crate::explain;
 use crate::machine::awake::StayAwake;
-use crate::tasks::browse::{Placing, PutBack};
-use crate::{explain, human};
 
 /// Most places and problems that are named.
 const NAMED: usize = 20;
@@ -98,7 +99,7 @@ async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result
     let displacer = Displacer::new(&opened.session, &visit.home, &targets);
     for item in items {
         if let Err(why) = one(visit, &opened, item, placing, &displacer).await {
-            leave_out(visit, 1, about(&human::name(crate::vault::path::name(&item.key.0)), &why));
+            leave_out(visit, 1, about(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why));
         }
     }
     Ok(())

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 
 use potluck_engine::human::{hex, name};
 use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, computers};
+use potluck_engine::vault::path;
 use serde::Serialize;
 
 use super::visit::{Item, Opened};
-use crate::vault::path;
 
 #[derive(Default, Serialize)]
 pub(super) struct StorageLevel {

@@ -9,12 +9,12 @@ use exif::{In, Tag};
 use image::codecs::jpeg::JpegEncoder;
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageDecoder, ImageReader};
+use potluck_engine::session::Preview;
+use potluck_engine::vault::chunker::CHUNK_FIRST;
 use tokio::io::AsyncWriteExt;
 
 use super::visit::{Item, Visit};
 use crate::machine::agent;
-use crate::session::Preview;
-use crate::vault::chunker::CHUNK_FIRST;
 
 const SIDE: u32 = 240;
 const BYTES_LIMIT: u64 = 48 << 20;

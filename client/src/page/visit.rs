@@ -9,15 +9,15 @@ use bytes::Bytes;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Environment, Home, Session, SessionError, VaultFolder};
+use potluck_engine::tasks::browse::{Source, Sources};
+use potluck_engine::vault::entry::Entry;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::guiding::Guiding;
 use crate::machine::agent_folder::{is_same, secret};
-use crate::session::{Environment, Home, Session, SessionError, VaultFolder};
-use crate::tasks::browse::{Source, Sources};
-use crate::vault::entry::Entry;
 
 /// Only the newest tickets are good.
 const TICKETS: usize = 64;

@@ -6,10 +6,10 @@ use std::io::Cursor;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use potluck::session::{Environment, Home, Meta, Progress, Session, VaultFolder, Writer};
-use potluck::vault::keyfile::Protection;
-use potluck::vault::path;
-use potluck::vault::sheet::RecoverySheet;
+use potluck_engine::session::{Environment, Home, Meta, Progress, Session, VaultFolder, Writer};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::path;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::identity;
 use potluck_node::membership::View;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
-use potluck::archive::{
+use potluck_engine::archive::{
     BackedUp, Backup, BackupOptions, Event, Excludes, Input, Pattern, Put, Restore, RestoreOptions, Selection, Source,
 };
-use potluck::session::{Home, Session};
+use potluck_engine::session::{Home, Session};
 
 use crate::cluster::{Cluster, noise};
 
@@ -69,7 +69,7 @@ async fn a_backup_is_stopped_resumed_and_restored() {
             let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };
             let stats = restore
                 .snapshot(
-                    &Selection::new(&kept.snapshot, vec![("".into(), potluck::vault::entry::Entry::dir())]),
+                    &Selection::new(&kept.snapshot, vec![("".into(), potluck_engine::vault::entry::Entry::dir())]),
                     &target,
                 )
                 .await

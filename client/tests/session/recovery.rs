@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use potluck::cluster::gate::ClientGate;
-use potluck::cluster::join::{JoinError, redeem_vault};
-use potluck::session::{Environment, Session, SessionError};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::cluster::gate::ClientGate;
+use potluck_engine::cluster::join::{JoinError, redeem_vault};
+use potluck_engine::session::{Environment, Session, SessionError};
+use potluck_engine::vault::keyfile::Protection;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::transport::Limits;
 

@@ -13,7 +13,7 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         say!("The node stays in the cluster, and gets back the shards that it has given away.");
         return Ok(DONE);
     }
-    if !args.foreseen && !operator.status().await?.leaving {
+    if !operator.status().await?.leaving {
         show_first(&operator, "Without this machine", Change::Leave(operator.peer.key.into())).await;
     }
     if args.dry_run {

@@ -79,7 +79,6 @@ async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
 
 /// The node in a data folder, with the bytes that it holds.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeFacts {
     /// All else.
     pub about: About,

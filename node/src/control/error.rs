@@ -33,7 +33,6 @@ pub enum Failure {
 /// A failure with its text for a terminal. Nothing was changed, unless the text says so.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
-#[non_exhaustive]
 pub struct ControlError {
     /// What has happened.
     pub kind: Failure,

@@ -21,7 +21,6 @@ use crate::os::route::is_in_private_network;
 
 /// A new invite.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Invited {
     /// What the guest needs.
     pub token: String,

@@ -25,7 +25,6 @@ pub(crate) type Replies = BTreeMap<NodeId, StatusReply>;
 
 /// What a usual machine would do to the club.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JoinForecast {
     /// The bytes that it is taken to give.
     pub capacity: u64,
@@ -44,7 +43,6 @@ impl fmt::Display for JoinForecast {
 
 /// A scheme that the club can choose.
 #[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SchemeChoice {
     /// The scheme.
     #[serde(with = "as_text")]

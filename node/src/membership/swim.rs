@@ -22,13 +22,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-use super::handle::Input;
+use super::handle::{Input, SwimHandle, SwimQueue};
 use super::pace::Pace;
 use super::{Membership, View, exchange};
-
-// At their released paths too.
-#[doc(hidden)]
-pub use super::handle::{SwimHandle, SwimQueue, queue};
 
 /// Largest gossip datagram.
 const PACKET_LIMIT: NonZeroUsize = NonZeroUsize::new(DATAGRAM_LIMIT).unwrap();

@@ -207,7 +207,6 @@ fn why(refusal: Refusal) -> &'static str {
         Refusal::Token => {
             "send the header 'Authorization: Bearer TOKEN', with the token from http.token in the node's data folder"
         }
-        _ => "this request is not admitted",
     }
 }
 

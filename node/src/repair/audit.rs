@@ -22,12 +22,8 @@ use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
 use crate::policy::agenda::BATCH;
 use crate::policy::census::shards;
-use crate::policy::rota::{AUDITED, DOUBTED, cycle, place_of, places, turn};
+use crate::policy::rota::{AUDITED, DOUBTED, INTERVAL, cycle, place_of, places, turn};
 use crate::policy::shift;
-
-// At their released paths too.
-#[doc(hidden)]
-pub use crate::policy::rota::{CYCLE, INTERVAL};
 
 /// Most due stripes that a round picks from. A node with 8 TB has a third as many.
 const DUE: usize = 4096;

@@ -27,7 +27,6 @@ pub type Found<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range<u64>, u
 
 /// What a node knew besides its shards.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Knowledge {
     /// The vault's heads, with the guests' former ones.
     pub heads: Vec<SignedHead>,

@@ -30,9 +30,6 @@ use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 
-#[doc(hidden)]
-pub use crate::released::sweeps::*;
-
 /// The sweep number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
 

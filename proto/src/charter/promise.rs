@@ -14,7 +14,6 @@ use crate::signed::{check, seal, signed_part};
 
 /// The words' request to keep a rank free. A device without them could otherwise block every change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Promise {
     /// Whose key has signed.
     pub vault: VaultId,

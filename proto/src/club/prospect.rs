@@ -8,7 +8,6 @@ use crate::shares::CREDIT;
 
 /// What one offer of space would bring.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
 pub struct Prospect {
     /// The bytes that are given.
     pub given: u64,

@@ -58,7 +58,6 @@ impl Arrivals {
     }
 
     /// The same by the date alone, in milliseconds since 1970.
-    #[doc(hidden)]
     #[must_use]
     pub fn aged_at(&self, wall_ms: u64) -> Aged {
         self.aged_by(|seen| seen.left(VETTING, Stamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero())

@@ -58,7 +58,6 @@ impl MemberTable {
     }
 
     /// The entry by which the cluster's key chooses a scheme. It outdates all votes, even if it repeats an earlier one.
-    #[doc(hidden)]
     #[must_use]
     pub fn choose_scheme(&self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
         let ruling = Ruling::Scheme(scheme, self.on_ring().count().try_into().unwrap_or(u16::MAX));
@@ -93,7 +92,6 @@ impl MemberTable {
     }
 
     /// The zone for another machine of the member with this name. A founder may go by the name of its first machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn zone_of<'a>(&'a self, name: &'a str) -> &'a str {
         let zone = self.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
@@ -105,7 +103,6 @@ impl MemberTable {
     }
 
     /// Whether a vault's member has had a machine, and has none any more.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_departed(&self, vault: &VaultId) -> bool {
         let has_machine = |zone: &str| self.members().any(|record| record.cert.zone() == zone);
@@ -115,7 +112,6 @@ impl MemberTable {
 
     /// The zone of a vault's member, unless that member has no machine or the vault has been ended. A machine that is
     /// lost counts, since it may come back at any time.
-    #[doc(hidden)]
     #[must_use]
     pub fn serving_zone(&self, vault: &VaultId) -> Option<&str> {
         let zone = self.owner(vault).filter(|_| !self.ends(vault))?.zone.as_str();

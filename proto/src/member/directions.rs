@@ -71,14 +71,12 @@ impl MemberTable {
     }
 
     /// Whether the club's open machines announce themselves on the DHT. The choice outlasts the founder's machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_founder_chosen_dht(&self) -> bool {
         self.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
     }
 
     /// Whether any machine may be found there.
-    #[doc(hidden)]
     #[must_use]
     pub fn uses_dht(&self) -> bool {
         self.has_founder_chosen_dht() || self.electors().any(|node| self.has_chosen_dht(&node))

@@ -41,7 +41,6 @@ impl MemberTable {
 
     /// What a member's page calls a node: `attic`, or `attic (Ann's)` where two names are alike, or its owner's name if
     /// it has none. It has no id, so it need not be unique.
-    #[doc(hidden)]
     #[must_use]
     pub fn plain_label(&self, node: &NodeId) -> String {
         let owner = self.record(node).map_or("unknown".into(), |record| harmless(record.cert.zone()));

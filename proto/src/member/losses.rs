@@ -88,13 +88,11 @@ impl MemberTable {
     }
 
     /// The reports about machines that have not run since.
-    #[doc(hidden)]
     pub fn reported_lost(&self) -> impl Iterator<Item = LossReport<'_>> {
         self.loss_reports().filter(|report| report.is_absent)
     }
 
     /// Whether the words of a machine's owner have called it stolen.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_stolen(&self, node: &NodeId) -> bool {
         self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
@@ -102,7 +100,6 @@ impl MemberTable {
 
     /// The reported machine in whose place a vault's member may bring another, without asking anybody. The club's
     /// decision to remove a member or a machine stands against that.
-    #[doc(hidden)]
     #[must_use]
     pub fn to_succeed(&self, vault: &VaultId, now_ms: u64) -> Option<&SignedRecord> {
         let mut admitted_ms = Vec::from_iter(self.machines_of(vault).map(|record| record.cert.issued_ms));
@@ -125,7 +122,6 @@ impl MemberTable {
     }
 
     /// The newest node of a vault's member that has no successor, preferably one that is gone.
-    #[doc(hidden)]
     #[must_use]
     pub fn former_node(&self, vault: &VaultId) -> Option<&SignedRecord> {
         let is_replaced = |record: &SignedRecord| self.replaced().any(|(node, _)| node == record.node());
@@ -135,7 +131,6 @@ impl MemberTable {
 
     /// Whether a vault's member probably has the paper with the cluster's key: it has founded the cluster, or its
     /// nodes are the only ones that could invite.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_hold_cluster_key(&self, vault: &VaultId) -> bool {
         let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
@@ -147,7 +142,6 @@ impl MemberTable {
 
     /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
     /// [former node](Self::former_node) is gone, the new one replaces it. `None` if the member has never had a node.
-    #[doc(hidden)]
     pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
         let former = self.former_node(&vault)?;
         let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
@@ -168,7 +162,6 @@ impl MemberTable {
 
     /// Whether nobody can be asked to recode a vault's data: it has ended, or its member has gone. A member who has
     /// reported its last machine is still there.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_left_behind(&self, vault: &VaultId) -> bool {
         let last = || self.machines_of(vault).max_by_key(|record| record.cert.issued_ms);
@@ -179,7 +172,6 @@ impl MemberTable {
     /// Its backups may not say whether it `has_node`.
     ///
     /// In doubt it names none, as the club would go on without a sound machine.
-    #[doc(hidden)]
     #[must_use]
     pub fn node_of_computer(&self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         let mut machines = Vec::from_iter(self.machines_of(vault));

@@ -41,7 +41,6 @@ impl Planner {
     }
 
     /// The scheme with the most room among those that are safe and readable enough.
-    #[doc(hidden)]
     #[must_use]
     pub fn goal(&self) -> Scheme {
         self.best_for(self.losses_wanted()).first().copied().unwrap_or(copies(1))

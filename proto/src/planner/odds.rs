@@ -34,7 +34,6 @@ const VAULT: u64 = 1 << 40;
 
 /// The prospects of data with one scheme.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Odds {
     /// The part of the time for which all of a file of 1 GiB can be read.
     pub readable: f64,

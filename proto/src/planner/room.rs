@@ -23,7 +23,6 @@ const UNEVEN_UP_TO: usize = 64;
 
 /// The room that is left on a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Room {
     /// Bytes of files that fit with all their parity.
     pub bytes: u64,
@@ -106,7 +105,6 @@ fn parts_of_stripes(disks: &[RingDisk], n: usize) -> Vec<f64> {
 /// A stripe that is too wide for them does without some. A tenth stays free, for the backups that go on meanwhile.
 ///
 /// The odds, a leave and a smaller offer all ask this of the machines that would remain.
-#[doc(hidden)]
 #[must_use]
 pub fn fits(hold: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
     let hold = Vec::from_iter(hold);

@@ -43,7 +43,6 @@ impl Gauges {
     }
 
     /// Adds a counter in the same way.
-    #[doc(hidden)]
     pub fn counter(&mut self, name: &str, help: &str, rows: impl IntoIterator<Item = (Labels, u64)>) {
         self.add_kind("counter", name, help, rows);
     }

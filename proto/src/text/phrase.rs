@@ -65,7 +65,6 @@ fn between(lines: Option<(usize, usize)>) -> String {
 }
 
 /// What a person may do about a word that is not in the list, such as: perhaps it is "rabbit".
-#[doc(hidden)]
 #[must_use]
 pub fn hint(typed: &str) -> String {
     let judged = Language::English.word_list().map(|word| (strsim::osa_distance(typed, word), word));

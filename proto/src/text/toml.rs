@@ -4,7 +4,6 @@ use toml_edit::{DocumentMut, Item, Key, RawString, TableLike, Value};
 
 /// Why a value cannot be set.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SetError {
     /// The file or the new value is not TOML.
     #[error("{0}")]

@@ -18,7 +18,6 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
-#[doc(hidden)]
 pub use self::announcing::{Announcer, token_in};
 use super::lookup::look_up;
 use crate::human::Address;
@@ -58,6 +57,7 @@ impl Dht {
         !bootstrap_names().is_empty()
     }
 
+    /// Joins the DHT through its bootstrap nodes.
     pub async fn enter() -> Result<Self, DhtError> {
         let places = bootstrap_names().into_iter().map(|name| Address::read(&name, BOOTSTRAP_PORT));
         let places: Vec<_> =

@@ -123,7 +123,6 @@ impl Endpoint {
     }
 
     /// Whether `key` is known to be reached without the home's line.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_in_house(&self, key: PublicKey) -> bool {
         /// No line to a provider and back is as quick.
@@ -247,7 +246,6 @@ impl Endpoint {
     }
 
     /// Packet bytes received from `key` on its present connection. It shows how a long answer gets on.
-    #[doc(hidden)]
     #[must_use]
     pub fn received_from(&self, key: PublicKey) -> u64 {
         let link = self.shared.pool().used(key);

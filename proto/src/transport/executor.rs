@@ -64,14 +64,12 @@ impl Executor {
     }
 
     /// Like [`Executor::inline`], for a simulated disk that writes to `owed_ms` how long the work would have taken.
-    #[doc(hidden)]
     #[must_use]
     pub fn timed(owed_ms: Arc<AtomicU64>) -> Self {
         Self(Way::Timed(owed_ms))
     }
 
     /// One of the same kind with so many threads of its own, for work that may hang.
-    #[doc(hidden)]
     #[must_use]
     pub fn apart(&self, limit: usize) -> Self {
         if matches!(self.0, Way::Threads(..)) { Self::threads(limit) } else { self.clone() }
@@ -83,7 +81,6 @@ impl Executor {
     }
 
     /// Like [`Executor::run`], but the work is queued at once, before anybody waits for it.
-    #[doc(hidden)]
     pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Started<T> {
         let (give, given) = oneshot::channel();
         // The caller may be gone by the end.
@@ -125,7 +122,6 @@ impl Executor {
 }
 
 /// Work that [`Executor::start`] has queued. Dropping it withdraws work that still waits for a thread.
-#[doc(hidden)]
 #[derive(Debug)]
 #[must_use]
 pub struct Started<T> {
@@ -158,9 +154,10 @@ pub(super) fn message(panic: &(dyn Any + Send)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::atomic::AtomicUsize;
     use std::sync::mpsc;
+
+    use super::*;
 
     #[tokio::test]
     async fn a_panic_is_an_error_and_the_executor_goes_on() {

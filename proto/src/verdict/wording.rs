@@ -4,7 +4,6 @@ use super::{Answer, Verdict};
 
 /// What a reader can do about a verdict, where a front end may have a button for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cure {
     /// Add a machine.
     Invite,
@@ -16,7 +15,6 @@ pub enum Cure {
 
 /// What to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Advice {
     /// In whole sentences.
     pub text: String,
@@ -32,7 +30,6 @@ impl Advice {
 
 /// The parts of a [`Verdict`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Wording {
     /// The answer.
     pub answer: Answer,

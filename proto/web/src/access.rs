@@ -3,12 +3,12 @@
 //! A loopback address alone does not prove that a request is this machine's. A web site can point its own name at
 //! 127.0.0.1, and a proxy passes on the requests of strangers. The headers give both away.
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
 
-use axum::{
-    http::{HeaderMap, StatusCode, header},
-    response::{IntoResponse, Response},
-};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use tokio_rustls::TlsAcceptor;
 
 use crate::files::{self, FileError};
@@ -36,7 +36,6 @@ pub struct Caller {
 
 /// Why a caller is not admitted. The server words it, since only the server knows where its files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Refusal {
     /// A page of another site has sent the request.
     Origin,

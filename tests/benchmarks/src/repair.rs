@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
-use potluck::session::{Environment, Home, Meta, Session};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::{Environment, Home, Meta, Session};
+use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
 use potluck_tests::process::{Processes, Used, quick};
 use potluck_tests::shards::repair_reads;

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use potluck::session::{Environment, Home, Meta, Reader, Session};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::{Environment, Home, Meta, Reader, Session};
+use potluck_engine::vault::keyfile::Protection;
 
 use super::load::{PATIENCE, cluster, scheme};
 use super::store::median;

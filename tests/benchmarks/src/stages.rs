@@ -8,9 +8,10 @@ use std::io::{Read, Seek, Write};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use potluck::vault::chunker::Chunker;
-use potluck::vault::keys::VaultSecret;
-use potluck::vault::seal::{self, Opener, Sealer};
+use potluck_engine::vault::chunker::Chunker;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::seal;
+use potluck_engine::vault::seal::{Opener, Sealer};
 use potluck_proto::blocks::{BLOCK_LEN, chaining_values};
 use potluck_proto::buffers::Pool;
 use potluck_proto::codec::Codec;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use potluck::session::{Meta, Progress, Session};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::{Meta, Progress, Session};
+use potluck_engine::vault::keyfile::Protection;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use tokio::time::{Instant, sleep};

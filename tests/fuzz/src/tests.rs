@@ -7,11 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck::vault::entry::{Entry, Kind};
-use potluck::vault::keyfile::{self, Access, DeviceSecrets, Protection};
-use potluck::vault::keys::VaultSecret;
-use potluck::vault::roster::Roster;
-use potluck::vault::sheet::{RecoverySheet, SheetNode};
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::keyfile;
+use potluck_engine::vault::keyfile::{Access, DeviceSecrets, Protection};
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::roster::Roster;
+use potluck_engine::vault::sheet::{RecoverySheet, SheetNode};
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;

@@ -3,13 +3,13 @@
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
-use potluck::archive::Secrets;
-use potluck::cluster::address::NodeAddress;
-use potluck::dates::{self, Within};
-use potluck::vault::sheet::RecoverySheet;
-use potluck::vault::token::DeviceToken;
-use potluck_engine::agent;
+use potluck_engine::archive::Secrets;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::dates::Within;
 use potluck_engine::nightly::Profile;
+use potluck_engine::vault::sheet::RecoverySheet;
+use potluck_engine::vault::token::DeviceToken;
+use potluck_engine::{dates, nightly};
 use potluck_node::config::Settings;
 use potluck_node::simulate::Trace;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Percent, Span};
@@ -33,7 +33,7 @@ pub fn run(data: &[u8]) {
     taken(Trace::parse(&file));
     taken(whole.parse::<RecoverySheet>());
     taken(whole.parse::<DeviceToken>());
-    taken(whole.parse::<agent::Settings>());
+    taken(whole.parse::<nightly::Settings>());
     if let Some(mut profile) = taken(Profile::parse("p".as_ref(), &whole)) {
         taken(profile.speed());
         taken(profile.set_option("limit-upload", ""));
@@ -56,7 +56,7 @@ fn value(line: &str) {
     assert!(text::same_name(&text::composed(line), &text::decomposed(line)));
     reads_back::<ByteSize>(line);
     reads_back::<Span>(line);
-    taken(line.parse::<agent::Hours>());
+    taken(line.parse::<nightly::Hours>());
     taken(ByteSize::speed(line));
     assert!(taken(line.parse::<Percent>()).is_none_or(|percent| (0.0..=1.0).contains(&percent.part())));
     taken(line.parse::<NodeAddress>());

@@ -2,18 +2,17 @@
 
 use std::sync::LazyLock;
 
-use potluck::vault::commit::{Commit, RootPointer};
-use potluck::vault::entry::{Entry, Kind};
-use potluck::vault::gaps::Gaps;
-use potluck::vault::keyfile;
-use potluck::vault::keys::{VaultKeys, VaultSecret};
-use potluck::vault::path;
-use potluck::vault::pointer::StripeRef;
-use potluck::vault::roster::{Bearer, Roster};
-use potluck::vault::sheet::RecoverySheet;
 use potluck_engine::computers::{Note, Wish};
 use potluck_engine::session::gifts::{GiftCode, GiftList};
+use potluck_engine::vault::commit::{Commit, RootPointer};
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::gaps::Gaps;
+use potluck_engine::vault::keys::{VaultKeys, VaultSecret};
+use potluck_engine::vault::pointer::StripeRef;
+use potluck_engine::vault::roster::{Bearer, Roster};
 use potluck_engine::vault::setup::Setup;
+use potluck_engine::vault::sheet::RecoverySheet;
+use potluck_engine::vault::{keyfile, path};
 use potluck_proto::id::StripeId;
 
 static KEYS: LazyLock<(VaultSecret, VaultKeys)> = LazyLock::new(|| {

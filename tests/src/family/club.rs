@@ -7,8 +7,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use potluck::cluster::gate::ClientGate;
-use potluck::cluster::join;
+use potluck_engine::cluster::gate::ClientGate;
+use potluck_engine::cluster::join;
 use potluck_node::parts::system_clock;
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::STORE_FOLDER;

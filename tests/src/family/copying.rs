@@ -4,10 +4,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use potluck::archive::{Event, Restore, RestoreOptions, Selection};
-use potluck::session::{Copies, Home, Progress, Session, Updated};
-use potluck::vault::entry::Entry;
+use potluck_engine::archive::{Event, Restore, RestoreOptions, Selection};
 use potluck_engine::copy::{CopyFolder, Sources};
+use potluck_engine::session::{Copies, Home, Progress, Session, Updated};
+use potluck_engine::vault::entry::Entry;
 
 use super::jobs::{DOCUMENT, write_files};
 use super::{Cost, Family};

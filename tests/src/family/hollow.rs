@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use blake3::hazmat::HasherExt;
 use bytes::Bytes;
-use potluck::vault::pack;
+use potluck_engine::vault::pack;
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::DiskFile;
 use potluck_node::store::segments::format::{BLOCK, Kind, RecordHeader, Seal, SegmentHeader, StoreId, encode_footer};
@@ -89,7 +89,7 @@ impl Stripe {
             let (mut columns, mut parity) = (vec![0; width * scheme.k()], vec![0; width * scheme.m()]);
             columns[first * width..][..data.len()].copy_from_slice(data);
             Codec::new(scheme).encode(&columns, &mut parity)?;
-            let kept = |shard: &[u8]| match potluck::session::is_zeros(shard) {
+            let kept = |shard: &[u8]| match potluck_engine::session::is_zeros(shard) {
                 true => Bytes::new(),
                 false => Bytes::copy_from_slice(shard),
             };

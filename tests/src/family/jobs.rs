@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use potluck::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
-use potluck::session::{Home, Progress, Session, VaultFolder};
-use potluck::vault::entry::Entry;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
+use potluck_engine::health::{Guarded, Status};
+use potluck_engine::session::{Home, Progress, Session, VaultFolder};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::tasks::recode::Recode;
-use potluck_engine::tasks::status::{Guarded, Status};
+use potluck_engine::vault::entry::Entry;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::stripe::Scheme;
 use tokio::time::{sleep, timeout};
 

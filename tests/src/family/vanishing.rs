@@ -3,14 +3,14 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use potluck::archive::{Backup, BackupOptions, Pattern, Patterns, Source};
-use potluck::session::Session;
-use potluck::vault::gaps::GapKind;
+use potluck_engine::archive::{Backup, BackupOptions, Pattern, Patterns, Source};
+use potluck_engine::health::Status;
+use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::find::find;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
 use potluck_engine::tasks::selection::SnapshotFilter;
-use potluck_engine::tasks::status::Status;
+use potluck_engine::vault::gaps::GapKind;
 
 use super::jobs::{DOCUMENT, write_files};
 use super::{Cost, Family, SNAPSHOTS};

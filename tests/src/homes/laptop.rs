@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use potluck::session::Session;
-use potluck::vault::entry::{Entry, Kind};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::Session;
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::volume::view::{Access, Caller, New};
 use potluck_engine::volume::{Settings, Staging, Volume, VolumeError};
 use tokio::task::JoinSet;

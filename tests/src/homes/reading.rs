@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use potluck::archive::{Backup, BackupOptions, Restore, RestoreOptions, Selection, Source};
-use potluck::session::{Home, Portion, Progress, ReadAhead, Reader, Session};
-use potluck::vault::entry::Kind;
-use potluck::vault::keyfile::Protection;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::archive::{Backup, BackupOptions, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::os::simulated;
+use potluck_engine::session::{Home, Portion, Progress, ReadAhead, Reader, Session};
 use potluck_engine::tasks::Unobserved;
+use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use tokio::time::{Instant, sleep};

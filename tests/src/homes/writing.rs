@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use potluck::session::Session;
+use potluck_engine::session::Session;
 use potluck_node::config::Settings;
 use potluck_proto::human::ByteSize;
 use tokio::time::{Instant, sleep};

@@ -17,7 +17,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Context;
-use potluck_engine::agent::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, Journal, Outcome};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use potluck::cli::{Exit, Hosted};
-use potluck::session::{Bind, Environment};
 use potluck_engine::cluster::WallClock;
 use potluck_engine::os::simulated;
+use potluck_engine::session::{Bind, Environment};
 use potluck_proto::sync::Mutex;
 use potluck_proto::transport::{Endpoint, Executor, Limits};
 use serde_json::Value;

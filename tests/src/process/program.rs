@@ -9,8 +9,6 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 /// The program under test: `POTLUCK_BIN`, or the `potluck` from the same build as this executable.
 ///
-/// A file called `potluck-node` works too. It has only the node's commands, without the `node` prefix.
-///
 /// # Errors
 /// The program is missing, or does not compile.
 pub fn program() -> Result<PathBuf> {

@@ -151,9 +151,7 @@ impl Made {
 fn run(words: &[&str], path: &Path) -> Output {
     let program = program().unwrap();
     let mut command = clean(&program);
-    if program.file_name().is_some_and(|name| name != "potluck-node") {
-        command.arg("node");
-    }
+    command.arg("node");
     command.args(words).arg(path).output().unwrap()
 }
 

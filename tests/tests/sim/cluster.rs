@@ -260,7 +260,7 @@ fn a_machine_that_has_slept_hears_what_it_missed_before_it_serves() {
 }
 
 /// A lost packet may leave a client with the first node's answer alone.
-async fn hear_clocks(session: &potluck::session::Session) {
+async fn hear_clocks(session: &potluck_engine::session::Session) {
     while session.cluster().clock_ahead_ms(session.now_ms()).is_none() {
         session.cluster().connect().await.unwrap();
     }

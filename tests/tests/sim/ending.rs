@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck::session::{Progress, Session, SessionError};
+use potluck_engine::session::{Progress, Session, SessionError};
 use potluck_node::config::Settings;
 use potluck_proto::cert::Rights;
 use potluck_proto::human::Span;

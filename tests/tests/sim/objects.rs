@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck::session::Session;
-use potluck::session::objects::{Notes, ObjectError, Objects, Uploaded};
+use potluck_engine::session::Session;
+use potluck_engine::session::objects::{Notes, ObjectError, Objects, Uploaded};
 use potluck_node::config::Settings;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_tests::cluster::{SimCluster, quick};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck::session::{Freshness, Session};
+use potluck_engine::session::{Freshness, Session};
 use potluck_node::config::Settings;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{DeviceCert, Rights};

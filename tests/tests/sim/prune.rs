@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use potluck::session::{Draft, Progress, Session, SessionError};
-use potluck::vault::keyfile::Protection;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::session::{Draft, Progress, Session, SessionError};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_proto::human::Span;
 use potluck_proto::wire;

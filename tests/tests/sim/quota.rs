@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck::session::{Progress, SessionError};
+use potluck_engine::session::{Progress, SessionError};
 use potluck_node::node::Node;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{Rights, VaultCert};

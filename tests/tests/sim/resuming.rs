@@ -8,13 +8,13 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-use potluck::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
-use potluck::session::{Home, ListedSnapshot, Portion, Progress, Session};
-use potluck::vault::content::References;
-use potluck::vault::entry::Entry;
+use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::os::simulated;
+use potluck_engine::session::{Home, ListedSnapshot, Portion, Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::moving::Move;
+use potluck_engine::vault::content::References;
+use potluck_engine::vault::entry::Entry;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{Device, SimCluster};
 use potluck_tests::sim::{self, NetConfig};
@@ -219,7 +219,7 @@ fn a_move_goes_on_inside_a_snapshot_and_a_file() {
         back_up(&from, &folder).await;
         let (token, Device { environment, folder, .. }) =
             (cluster.invite(true).await.unwrap(), cluster.device(3).unwrap());
-        let protection = potluck::vault::keyfile::Protection::Bare;
+        let protection = potluck_engine::vault::keyfile::Protection::Bare;
         let (to, _) = Session::create(&environment, folder, &token, protection, None).await.unwrap();
         let (state, progress) = (from.state().await.unwrap(), Progress::default());
         let planned = Move::plan(&from, &state, &to).await.unwrap();

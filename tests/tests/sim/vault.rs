@@ -5,9 +5,9 @@ mod undo;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck::session::{Draft, Environment, Portion, Progress, Session, SessionError};
-use potluck::vault::keyfile::Protection;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::session::{Draft, Environment, Portion, Progress, Session, SessionError};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_proto::cert::Rights;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::time::Duration;
 
-use potluck::session::{Committed, Draft, Meta, Progress, Session, SessionError};
-use potluck::vault::keyfile::Protection;
-use potluck::vault::path;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::session::{Committed, Draft, Meta, Progress, Session, SessionError};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::path;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
 use potluck_tests::vaults::{compare, noise, read, store};

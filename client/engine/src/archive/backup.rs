@@ -96,7 +96,6 @@ pub struct BackupStats {
     /// What the snapshot records as lacking. A dry run leaves it empty.
     pub gaps: Gaps,
     /// The nodes' disks have less room than the share or quota.
-    #[doc(hidden)]
     pub meets_full_nodes: bool,
 }
 
@@ -146,7 +145,6 @@ impl<'a> Backup<'a> {
     }
 
     /// Lets the snapshot carry a record of this computer's set-up.
-    #[doc(hidden)]
     #[must_use]
     pub fn describing(self, setup: Option<Bytes>) -> Self {
         let setup = setup.map(|record| Setup::with_selection(record, &self.source.paths, &self.options.tags));

@@ -59,7 +59,6 @@ pub struct AgentRule {
 
 /// Many files of a computer were deleted or rewritten between two backups. Times are in milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LargeLoss {
     /// When it was found.
     pub found_ms: u64,

@@ -8,7 +8,6 @@ use crate::vault::setup::Setup;
 /// How many days, weeks and months keep a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "each counts what it is named for")]
 pub struct Keep {
     pub days: u16,
@@ -25,7 +24,6 @@ impl Default for Keep {
 
 impl Keep {
     /// The rule that keeps all that either keeps.
-    #[doc(hidden)]
     #[must_use]
     pub fn longer(self, other: Self) -> Self {
         Self {

@@ -10,7 +10,6 @@ const KEPT: &str = "The copy keeps all that it had";
 
 /// Why a copy cannot be read or updated.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum CopyError {
     #[error("there is no copy at {}: is its disk plugged in?", human::path(.0))]

@@ -59,7 +59,6 @@ impl Status {
     }
 
     /// Which of its `problems` [`Status::answer`] names.
-    #[doc(hidden)]
     #[must_use]
     pub fn leading(&self, problems: &[Problem]) -> Option<usize> {
         let is_on_stored =

@@ -57,7 +57,6 @@ const REPORTS_LAST: Duration = Duration::from_secs(2);
 
 /// What was found out. Begin with the default, call [`Status::ask`], and add what only this machine knows.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct Status {
     /// `None` if a node asks, which has no vault.
     pub vault: Option<VaultFolder>,
@@ -92,7 +91,6 @@ pub struct Status {
     /// The time by which backups are overdue, in milliseconds since 1970.
     pub now_ms: u64,
     /// What this computer has noted.
-    #[doc(hidden)]
     pub local: LocalFacts,
     pub(super) id: Option<VaultId>,
     pub(super) quota: Option<Quota>,
@@ -126,7 +124,6 @@ pub(super) enum StateFault {
 
 impl Status {
     /// The facts before anybody is asked.
-    #[doc(hidden)]
     #[must_use]
     pub fn at_home(local: LocalFacts, now_ms: u64) -> Self {
         let chores = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
@@ -279,7 +276,6 @@ impl Status {
     }
 
     /// The text of [`Status::answer_on_stored`], without a plain Yes before it.
-    #[doc(hidden)]
     #[must_use]
     pub fn line_on_stored(&self) -> String {
         let stored = self.answer_on_stored();
@@ -312,7 +308,6 @@ impl Status {
     }
 
     /// The part of [`Status::waiting`] that is no problem.
-    #[doc(hidden)]
     #[must_use]
     pub fn unfinished_work(&self) -> Vec<String> {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
@@ -357,7 +352,6 @@ impl Status {
     }
 
     /// The labels of the member's machines that publish their addresses on the DHT.
-    #[doc(hidden)]
     pub fn machines_on_dht(&self) -> impl Iterator<Item = &str> {
         self.outlook.on_dht.iter().map(String::as_str)
     }

@@ -39,7 +39,6 @@ enum LongWork {
 
 /// A member's room, in bytes of files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct FileRoom {
     /// What the backups take, if shares or a quota count that.
     pub used: Option<u64>,
@@ -56,7 +55,6 @@ fn files_in(shards: u64, scheme: Scheme) -> u64 {
 
 impl Status {
     /// `None` if the cluster cannot be asked.
-    #[doc(hidden)]
     #[must_use]
     pub fn file_room(&self) -> Option<FileRoom> {
         let left = self.room()?;
@@ -81,7 +79,6 @@ impl Status {
     }
 
     /// Its numbers of problems count in [`Status::problems`].
-    #[doc(hidden)]
     #[must_use]
     pub fn for_page(&self) -> PageStatus {
         let headline = self.headline();

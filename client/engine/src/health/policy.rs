@@ -25,7 +25,6 @@ pub enum Effect {
 
 /// What follows from a kind of problem.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Policy {
     /// The kind's name for scripts.
     pub name: &'static str,
@@ -50,7 +49,6 @@ macro_rules! table {
        $cause:ident $concern:expr;)*) => {
         /// A kind of problem. The worst comes first.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-        #[non_exhaustive]
         #[expect(missing_docs, reason = "manual/reference/problems.md describes them")]
         pub enum ProblemKind {
             $(#[serde(rename = $name)] $kind,)*

@@ -8,7 +8,6 @@ use crate::nightly::Cause;
 
 /// Something that a member should know. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Problem {
     /// Its row in the table.
     pub kind: ProblemKind,
@@ -160,14 +159,12 @@ impl Problem {
     }
 
     /// What is the matter and what follows, for the page.
-    #[doc(hidden)]
     #[must_use]
     pub fn plain(&self) -> String {
         self.summary.join(" ").trim_end().into()
     }
 
     /// What is the matter, in plain sentences, and the remedy as a command to type.
-    #[doc(hidden)]
     #[must_use]
     pub fn short_line(&self) -> String {
         let command = self.step.as_ref().map(|step| format!(" {}: '{}'.", step.label, step.line));

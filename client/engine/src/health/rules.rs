@@ -50,7 +50,6 @@ const RULES: [(Witness, Rule); 24] = [
 
 impl Status {
     /// All that is wrong, the worst first.
-    #[doc(hidden)]
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut list = ProblemList { facts: self, witness: Witness::Computer, problems: Vec::new() };

@@ -73,7 +73,6 @@ impl Findings {
 /// What the agent has seen and told. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Told {
     looked_ms: u64,
     /// That of the journal then.
@@ -112,7 +111,6 @@ struct OpenProblem {
 
 /// A notice on its way.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Letter {
     /// Its way.
     pub channel: Channel,

@@ -10,7 +10,6 @@ use crate::{dates, human};
 
 /// What a member can do about a problem. The terminal shows it as a command, and the page as a button.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "their labels describe them")]
 pub enum Remedy {
     /// No command can do it, as with plugging a disk in. The advice says what to do.

@@ -7,7 +7,6 @@ use crate::vault::gaps::GapKind;
 /// A reason for a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "`words` describes them")]
 pub enum Cause {
     No,

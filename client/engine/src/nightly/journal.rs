@@ -15,7 +15,6 @@ const RUNS: usize = 50;
 /// What the agent has done for one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Journal {
     /// When the agent was set up.
     pub since_ms: u64,
@@ -61,7 +60,6 @@ pub struct StuckStep {
 /// One try to back up and to keep house.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Run {
     /// When it began.
     pub begun_ms: u64,
@@ -80,7 +78,6 @@ pub struct Run {
 /// How a run's backup has gone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Outcome {
     /// It still runs, or has crashed.
     #[default]

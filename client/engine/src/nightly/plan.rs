@@ -16,7 +16,6 @@ pub struct StepFacts {
 
 /// Why a step does not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Skip {
     /// The user's own command before the run has failed, so a backup might store stale files.
     Unprepared,

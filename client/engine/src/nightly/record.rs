@@ -56,7 +56,6 @@ impl Failure {
 
 /// What has happened to a profile.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum News<'a> {
     /// Its timer is installed.

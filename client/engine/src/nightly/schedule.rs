@@ -53,7 +53,6 @@ impl Patience {
 
 /// How the machine stands.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Circumstances {
     /// The end of a pause, in milliseconds since 1970.
     pub paused_until_ms: u64,
@@ -72,7 +71,6 @@ pub struct Circumstances {
 /// Why the agent does not work now, even if work is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "`text` describes them")]
 pub enum Hold {
     Paused,
@@ -98,7 +96,6 @@ impl Hold {
 
 /// The agent's plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Next {
     /// When the next run is due, in milliseconds since 1970. That may be past.
     pub due_ms: u64,

@@ -8,7 +8,8 @@ use std::time::Duration;
 use potluck_proto::durable;
 use potluck_proto::human::Span;
 use potluck_proto::notice::Targets;
-use potluck_proto::text::{complaint, toml::set};
+use potluck_proto::text::complaint;
+use potluck_proto::text::toml::set;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, AgentError, at};
@@ -24,7 +25,6 @@ const PREFACE: &str =
 /// The agent's settings for one vault. By default it deletes nothing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
-#[non_exhaustive]
 pub struct Settings {
     /// Whether the agent looks after this vault.
     pub enabled: bool,
@@ -167,7 +167,8 @@ impl From<Hours> for String {
 mod interval {
     use std::time::Duration;
 
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(time: &Duration, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(&super::Span(*time))
@@ -179,7 +180,8 @@ mod interval {
 }
 
 mod clock {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>((hour, minute): &(u8, u8), to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(&format_args!("{hour:02}:{minute:02}"))

@@ -10,7 +10,6 @@ use crate::vault::gaps::GapKind;
 /// What a step does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum StepKind {
     /// Runs the user's own command before all else.
     Before,
@@ -76,7 +75,6 @@ impl fmt::Display for StepId {
 
 /// How a step has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Ending {
     /// Its code.
     pub code: ExitCode,

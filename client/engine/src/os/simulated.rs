@@ -34,7 +34,6 @@ pub(crate) fn is_on() -> bool {
 }
 
 /// Lets a folder count as the mount point of this disk, or with `None` as a plain folder again.
-#[doc(hidden)]
 pub fn mount(folder: &Path, disk: Option<&str>) {
     MOUNTS.with_borrow_mut(|mounts| match disk {
         Some(name) => mounts.insert(folder.into(), name.into()),

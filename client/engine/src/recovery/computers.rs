@@ -71,7 +71,6 @@ pub(super) struct List {
 
 /// A computer other than this one.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct LostComputer {
     /// Its devices.
     pub devices: BTreeSet<DeviceId>,
@@ -82,10 +81,8 @@ pub struct LostComputer {
     /// Its set-up, and the paths that this backs up. Versions before 0.4.0 recorded none.
     pub setup: Option<(Setup, Vec<Bytes>)>,
     /// All its backups, the oldest first.
-    #[doc(hidden)]
     pub backups: Vec<ListedSnapshot>,
     /// Another computer has the same devices, as one is a copy of the other.
-    #[doc(hidden)]
     pub has_twin: bool,
     pub(super) trail: Trail,
     /// The member has chosen its last backup.
@@ -188,7 +185,6 @@ impl LostComputer {
     }
 
     /// As it was at one of its backups, which the member has `chosen`.
-    #[doc(hidden)]
     pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
         let earlier = self.backups.iter().take_while(|kept| kept.id != chosen.id).chain([chosen]).collect();
         let then = self.with(session, state, earlier).await?;
@@ -252,7 +248,6 @@ impl LostComputer {
     }
 
     /// Its only backup whose id begins with these four or more digits.
-    #[doc(hidden)]
     #[must_use]
     pub fn backup(&self, digits: &str) -> Option<&ListedSnapshot> {
         let digits = digits.to_ascii_lowercase();
@@ -261,7 +256,6 @@ impl LostComputer {
     }
 
     /// The copies that it claims to have looked after.
-    #[doc(hidden)]
     #[must_use]
     pub fn copies(&self) -> Vec<RecordedCopy> {
         let last_ms = self.last().snapshot.time_ms;

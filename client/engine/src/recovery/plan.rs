@@ -40,7 +40,6 @@ pub(super) struct Part {
 
 /// What a recovery is to do.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Plan {
     /// The lost computer's name.
     pub host: String,
@@ -58,15 +57,12 @@ pub struct Plan {
     /// The backups lack some of the computer's files.
     pub is_partial: bool,
     /// The computer was stolen, so no later backup of it may count.
-    #[doc(hidden)]
     #[serde(default)]
     pub is_stolen: bool,
     /// The member has chosen this backup, so no later one may take its place.
-    #[doc(hidden)]
     #[serde(default)]
     pub is_chosen: bool,
     /// The recent large losses that its backup has suffered, the oldest first. The notes name them too.
-    #[doc(hidden)]
     #[serde(skip)]
     pub losses: Vec<LargeLoss>,
     #[serde(default)]
@@ -202,7 +198,6 @@ impl Plan {
     }
 
     /// Its notes, for both front ends.
-    #[doc(hidden)]
     #[must_use]
     pub fn messages(&self) -> Vec<Message> {
         let known = |note: &String| self.messages.iter().find(|message| message.text == *note).cloned();
@@ -307,7 +302,6 @@ impl Plan {
     }
 
     /// Whether it brings this computer's files.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_of(&self, computer: &LostComputer) -> bool {
         match self.devices.is_empty() {
@@ -323,7 +317,6 @@ impl Plan {
     }
 
     /// Counts its losses as files that do not come back, unless the member has chosen this backup.
-    #[doc(hidden)]
     pub fn take_unasked(&mut self) {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
         let files = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
@@ -332,7 +325,6 @@ impl Plan {
     }
 
     /// Drops the notes on its losses, as the member was asked about those and has answered.
-    #[doc(hidden)]
     pub fn settle_losses(&mut self) {
         let settled = Vec::from_iter(self.losses.iter().filter_map(loss_note));
         self.notes.retain(|note| settled.iter().all(|it| it.text != *note));

@@ -14,7 +14,6 @@ use crate::computers::note_successor;
 use crate::session::{Session, SessionError, VaultFolder};
 
 /// What is still to be done about lost computers that were not stolen.
-#[doc(hidden)]
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ShutOut {
     /// The ids of their devices.

@@ -14,14 +14,12 @@ use crate::session::VaultFolder;
 
 impl Plan {
     /// The folders about which the member should be asked.
-    #[doc(hidden)]
     #[must_use]
     pub fn absent_folders(&self) -> Vec<AbsentFolder> {
         self.absent.clone()
     }
 
     /// Says whether a folder's disk has survived. If nobody knows, it is both fetched and waited for.
-    #[doc(hidden)]
     pub fn decide(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
         let name = human::path(&folder.place);
         // Files in a bare mount point would hide that the disk is absent.
@@ -54,13 +52,11 @@ impl Plan {
     }
 
     /// Whether a path of a snapshot lies on a disk that has survived.
-    #[doc(hidden)]
     #[must_use]
     pub fn spares(&self, path: &[u8]) -> bool {
         self.survivors.iter().any(|folder| below(path, folder).is_some())
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn spares_any(&self) -> bool {
         !self.survivors.is_empty()
@@ -73,7 +69,6 @@ impl Plan {
     }
 
     /// Lets this computer know the disks that it waits for, and those of the `lost` computer's copies.
-    #[doc(hidden)]
     pub fn hand_disks_to(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
         let recorded = lost.setup.iter().filter(|_| !self.places.is_doubted).flat_map(|(setup, _)| &setup.disks);
         let recorded =

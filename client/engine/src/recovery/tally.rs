@@ -15,7 +15,6 @@ const REASON_LETTERS: usize = 500;
 
 /// What has come back, or has not.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Tally {
     /// Bytes that are back.
     pub bytes: u64,

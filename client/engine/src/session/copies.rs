@@ -9,7 +9,6 @@ use crate::copy::{CopyFolder, Sources};
 
 impl Session {
     /// Opens a vault from folders alone, to read it. The session has no nodes.
-    #[doc(hidden)]
     pub fn from_folders<'a>(
         env: &'a Environment,
         sources: Sources,
@@ -19,40 +18,34 @@ impl Session {
     }
 
     /// Whether it comes from [`Session::from_folders`].
-    #[doc(hidden)]
     #[must_use]
     pub fn has_only_folders(&self) -> bool {
         self.inner.cluster.is_folders()
     }
 
     /// A warning for the user, if it reads an earlier state of its folders because the newest is incomplete.
-    #[doc(hidden)]
     #[must_use]
     pub fn fallback_warning(&self) -> Option<&str> {
         self.inner.fallback.get().map(String::as_str)
     }
 
     /// When the newest head was made, a guest's too, in milliseconds since 1970 by its writer's clock.
-    #[doc(hidden)]
     pub async fn last_commit_ms(&self) -> Result<u64, SessionError> {
         Ok(self.read_heads().await?.heads.iter().map(|head| head.created_ms).max().unwrap_or(0))
     }
 
     /// Reads what these folders have from them, and only the rest from the nodes.
-    #[doc(hidden)]
     pub fn read_from(&self, sources: Sources) {
         self.inner.cluster.read_from(sources);
     }
 
     /// The same, and how fresh the cluster's state is. It fails if that is unreadable or older than the folders' own.
-    #[doc(hidden)]
     pub fn read_beside(&self, sources: Sources) -> BoxFuture<'_, Result<Freshness, UpdateError>> {
         Box::pin(upkeep::copies::reading::read_beside(self, sources))
     }
 
     /// Brings a copy up to date, and gives the cluster back what that has lost. It reads a sample of the copy, and
     /// mends what is damaged. An interrupted update goes on where it was.
-    #[doc(hidden)]
     pub fn update_copy<'a>(
         &'a self,
         copy: &'a CopyFolder,
@@ -63,14 +56,12 @@ impl Session {
     }
 
     /// Reads from those of the copies that this computer looks after that are there, and returns them.
-    #[doc(hidden)]
     pub fn read_from_chosen(&self) -> BoxFuture<'_, Vec<CopyFolder>> {
         Box::pin(upkeep::copies::reading::read_from_chosen(self))
     }
 
     /// Gives the cluster back what that has lost of a copy's last state, unless the cluster has a newer one. It does
     /// not write to the copy. Returns whether the state itself had to go back.
-    #[doc(hidden)]
     pub fn take_back<'a>(&'a self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, UpdateError>> {
         Box::pin(upkeep::copies::giving_back::take_back(self, copy))
     }

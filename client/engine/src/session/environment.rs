@@ -70,14 +70,12 @@ impl Environment {
     }
 
     /// Whether it may look on the DHT. A simulated world has none.
-    #[doc(hidden)]
     #[must_use]
     pub fn has_dht(&self) -> bool {
         self.seed.is_none() && Dht::is_allowed()
     }
 
     /// Where the DHT says that the cluster or the vault with this id is.
-    #[doc(hidden)]
     pub async fn hints(&self, id: [u8; 32]) -> Vec<Address> {
         let found = Box::pin(Dht::hints(id, (self.clock)())).await;
         let found = found.inspect_err(|error| tracing::warn!(%error, "the club cannot be looked for"));

@@ -31,7 +31,6 @@ const AT_ONCE: usize = 16;
 
 /// A snapshot, or the present files.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Source {
     /// The snapshot's id, or [`PRESENT`].
     pub id: String,
@@ -46,7 +45,6 @@ pub struct Source {
 }
 
 /// All that a vault lists.
-#[non_exhaustive]
 pub struct Sources {
     /// The newest comes first, and the live files last. Snapshots that are dated in the future count as the oldest.
     pub listed: Vec<Source>,
@@ -167,7 +165,6 @@ impl Source {
 
 /// What to look for.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Query {
     /// A part of the name, in any case and either Unicode form.
     pub part: String,
@@ -178,7 +175,6 @@ pub struct Query {
 }
 
 /// A path, with the newest source that has it.
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct Hit<'a> {
     pub source: &'a Source,
@@ -283,7 +279,6 @@ pub async fn search(
 }
 
 /// One content that a file has had.
-#[non_exhaustive]
 pub struct FileVersion<'a> {
     /// The last source that had it.
     pub source: &'a Source,

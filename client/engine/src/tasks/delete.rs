@@ -16,7 +16,6 @@ use crate::session::{Session, SessionError, State};
 
 /// What a deletion takes away.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Deletion {
     /// The vault's name on this machine.
     pub name: String,

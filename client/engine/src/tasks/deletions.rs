@@ -22,7 +22,6 @@ const MANY: usize = 5000;
 /// What a vault had at some time, and lacks now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(Default))]
-#[non_exhaustive]
 pub struct LargeDeletion {
     /// That time, in milliseconds since 1970.
     pub since_ms: u64,

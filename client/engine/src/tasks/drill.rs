@@ -32,7 +32,6 @@ pub struct Drill {
 
 /// The outcome of a drill.
 #[derive(Debug, Clone, Default, Serialize)]
-#[non_exhaustive]
 pub struct Drilled {
     /// The snapshot's id.
     pub snapshot: String,

@@ -37,7 +37,6 @@ const DAMAGE_NOTE: &str = ".DAMAGED.txt";
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ArchiveFormat {
     /// With owners, extended attributes, links and devices.
     Tar,
@@ -47,7 +46,6 @@ pub enum ArchiveFormat {
 
 /// What a dump lacks.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Dumped {
     /// Entries that the format cannot hold.
     pub left_out: u64,

@@ -19,7 +19,6 @@ use crate::vault::snapshot::Snapshot;
 
 /// A property that snapshots are grouped by. The rules apply to each group separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum GroupBy {
     /// The machine.
     Host,
@@ -31,7 +30,6 @@ pub enum GroupBy {
 
 /// Which snapshots to forget.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct ForgetOptions {
     /// Snapshots by their names, as for [`pick`]. They are refused together with a rule or a filter.
     pub ids: Vec<String>,
@@ -54,7 +52,6 @@ impl Default for ForgetOptions {
 
 /// What became of one snapshot.
 #[derive(Debug, Clone, Serialize)]
-#[non_exhaustive]
 pub struct Decision {
     /// The snapshot.
     #[serde(flatten)]
@@ -67,7 +64,6 @@ pub struct Decision {
 
 /// The outcome of [`forget`].
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Forgotten {
     /// The snapshots that were named, or that the rules were applied to.
     pub decisions: Vec<Decision>,

@@ -68,7 +68,6 @@ async fn spelled(reader: &Reader, typed: &[u8]) -> Result<Vec<u8>, SessionError>
 }
 
 /// Whether a file is an SQLite database that has a log with changes beside it.
-#[doc(hidden)]
 pub async fn has_log(reader: &Reader, key: &[u8], entry: &Entry) -> Result<bool, SessionError> {
     for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
         if reader.get(&[key, log.as_bytes()].concat()).await?.is_some_and(|log| log.size > 0) {

@@ -33,7 +33,6 @@ const BATCH: usize = 1024;
 
 /// What the new vault is known to have.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Copied {
     /// Snapshots.
     pub snapshots: u64,

@@ -42,7 +42,6 @@ impl Observer for Unobserved {
 
 /// Something that may surprise the user. The task goes on after each of these.
 #[derive(Debug)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Notice<'a> {
     /// The task changes this state. See its freshness, and whether it is behind.

@@ -7,7 +7,6 @@ use crate::vault::entry::Entry;
 
 /// Where a file's pieces are, by the word of the machines that answer.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct FilePieces {
     /// By zone and name.
     pub holders: Vec<PieceHolder>,
@@ -18,7 +17,6 @@ pub struct FilePieces {
 }
 
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct PieceHolder {
     pub machine: String,
     pub zone: String,

@@ -3,7 +3,6 @@
 //! [`Prune::plan`], [`Prune::accept`] and [`AcceptedPrune::run`] follow each other, so no guard can be left out.
 
 pub(super) mod mending;
-#[doc(hidden)]
 pub mod reclaimable;
 
 use std::time::Duration;
@@ -32,7 +31,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// How to prune.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct PruneOptions {
     /// A stripe is repacked if more than this percentage of it is unused.
     pub max_unused: u8,
@@ -75,7 +73,6 @@ pub struct AcceptedPrune(Prune);
 
 /// The outcome of a prune.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct PruneOutcome {
     /// The stripes that files and snapshots need.
     pub stripes: u64,

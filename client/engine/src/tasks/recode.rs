@@ -20,7 +20,6 @@ pub struct Recode<'a> {
 
 /// The outcome of a recode.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Recoded {
     /// Chunks that have moved to new stripes.
     pub chunks: u64,

@@ -10,7 +10,6 @@ use crate::vault::snapshot::Snapshot;
 
 /// Which snapshots gain and lose which tags.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct RetagOptions {
     /// The first digits of each snapshot's id, or "latest".
     pub ids: Vec<String>,
@@ -22,7 +21,6 @@ pub struct RetagOptions {
 
 /// One snapshot before and after.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Retagged {
     /// As it was. It is no longer listed.
     pub old: ListedSnapshot,

@@ -16,7 +16,6 @@ const LEAP_MS: u64 = 5 * 365 * DAY_MS;
 
 /// The retention rules. A snapshot stays if any rule keeps it. Hours, days and so on are in local time.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Policy {
     /// Keeps so many of the newest snapshots.
     pub keep_last: Option<u32>,

@@ -23,7 +23,6 @@ pub const FEWEST_DIGITS: usize = 4;
 
 /// Which snapshots count. The default lets all pass.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct SnapshotFilter {
     /// Only those of this machine.
     pub host: Option<String>,

@@ -23,7 +23,6 @@ pub struct RoomUse {
 
 impl Source {
     /// The bytes of the files below a folder's key.
-    #[doc(hidden)]
     pub async fn size_of(&self, folder: &[u8]) -> Result<u64, SessionError> {
         self.reader.clone().with_catalog().size_below(folder).await
     }

@@ -23,7 +23,6 @@ pub struct Theft<'a> {
 
 /// The outcome of [`Theft::lock_out`].
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct LockedOut {
     /// The devices that were revoked now.
     pub revoked: Vec<String>,

@@ -26,7 +26,6 @@ const FRAME_LEN: usize = 16;
 /// Why a backup lacks something. The worst comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum GapKind {
     /// A disk or a named folder was absent.
     Disk,
@@ -98,7 +97,6 @@ const KINDS: &[GapKind] = &[
 
 /// One path with a gap, or several of one kind in a folder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Gap {
     /// The cause.
     pub kind: GapKind,
@@ -168,7 +166,6 @@ impl Gaps {
     }
 
     /// The *remarks*, as open gaps. A backup accepts a remark by itself, and the member hears of it once.
-    #[doc(hidden)]
     #[must_use]
     pub fn remarks(&self) -> Self {
         let remarks = self

@@ -74,7 +74,6 @@ impl Trail {
 /// A copy that a computer looks after.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct RecordedCopy {
     /// Its folder, as that computer's system writes it.
     pub path: String,
@@ -85,7 +84,6 @@ pub struct RecordedCopy {
 /// A computer's set-up. Its reader must not trust it: a thief can write one too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Setup {
     /// The user's home folder, in the form of a snapshot's paths.
     pub home: String,
@@ -115,7 +113,6 @@ pub struct Setup {
     pub(crate) trail: Trail,
     /// The computer has heard of its successor, and backs up no more if this backup is complete and has no open gap.
     /// A run sets it in the record for its final backup, which clears it unless it finds a successor.
-    #[doc(hidden)]
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
     pub is_last: bool,
 }

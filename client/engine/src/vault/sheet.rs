@@ -74,7 +74,6 @@ pub struct RecoverySheet {
 impl RecoverySheet {
     /// Its names and addresses without the keys, those that work from other houses first. With the words, any one of
     /// them is enough.
-    #[doc(hidden)]
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
         let places = |node: &SheetNode| {

@@ -16,26 +16,22 @@ mod scan;
 mod seek;
 mod sieve;
 
+use bytes::Bytes;
+
 pub use self::apply::{Change, apply};
 pub use self::cache::NodeCache;
 pub use self::diff::{Diff, Difference};
 pub(crate) use self::group_state::GroupState;
 pub use self::missing::{Missing, without};
+use self::node::Items;
 pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
 pub use self::seek::{Absent, Detail, Loaded};
 pub(crate) use self::sieve::Sieve;
-
-use bytes::Bytes;
-
-use self::node::Items;
 use super::entry::Entry;
 use super::keys::VaultKeys;
 use super::{NodeStore, VaultError, path};
-
-#[doc(hidden)]
-pub use crate::released::tree::*;
 
 /// A whole tree; `None` is the empty one.
 pub type Root = Option<Subtree>;

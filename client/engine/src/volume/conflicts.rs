@@ -62,7 +62,6 @@ impl StateFile for NotedConflicts {
 }
 
 /// Keeps conflicts for `status`. A failure is only logged: the copies are in the vault anyway.
-#[doc(hidden)]
 pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) {
     let noted = vault.change_state(|NotedConflicts(all)| {
         for Conflict { path, copy } in conflicts {

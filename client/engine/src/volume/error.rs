@@ -2,7 +2,6 @@
 
 /// Why an operation on a file has failed. It has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum VolumeError {
     /// No file has this name.
     #[error("there is no such file")]

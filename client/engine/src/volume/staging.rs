@@ -172,7 +172,6 @@ pub(super) struct Frozen {
 
 /// Which changes a commit takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Scope {
     All,
     /// Also the files whose stored parts are lost, with zeros in their place.

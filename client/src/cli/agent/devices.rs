@@ -3,12 +3,12 @@
 use anyhow::Context as _;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
+use potluck_engine::session::Session;
+use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::cert::Rights;
 
 use crate::cli::context::Context;
 use crate::cli::terminal::prompt;
-use crate::session::Session;
-use crate::vault::keys::VaultSecret;
 
 /// Adds a device that may back up, and prints its token as a JSON string.
 pub(super) async fn add(context: &Context<'_>, name: &str) -> anyhow::Result<()> {

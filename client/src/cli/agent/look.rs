@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use potluck_engine::health::{Findings, Told};
 use potluck_engine::nightly::{AgentFile, Journal, Settings, awaits_friends, to_spread};
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{Session, VaultFolder};
 use potluck_proto::notice::Urgency;
 
 use crate::cli::context::Context;
 use crate::cli::status;
-use crate::session::home::DEFAULT_VAULT;
-use crate::session::{Session, VaultFolder};
 
 /// A cluster that cannot be asked must not hold back the notices about the backups.
 const SURVEY_DEADLINE: Duration = Duration::from_secs(420);

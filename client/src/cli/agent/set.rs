@@ -5,7 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use potluck_engine::agent::{Hours, Settings};
+use potluck_engine::dates::time_of_day;
+use potluck_engine::nightly::{Hours, Settings};
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Choices, VaultFolder};
+use potluck_engine::tasks::housekeeping::Keep;
+use potluck_engine::{ExitCode, human};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
 use potluck_proto::notice::Channel;
@@ -15,12 +20,7 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
-use crate::dates::time_of_day;
 use crate::machine::agent::{entrust, refuse_timer, require_right_to_thin, settings};
-use crate::session::home::expanded;
-use crate::session::{Choices, VaultFolder};
-use crate::tasks::housekeeping::Keep;
-use crate::{ExitCode, human};
 
 /// Which computer applies the retention policy to this computer's backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,16 +8,16 @@ use potluck_engine::nightly::{
     AgentFile, Cause, Journal, Outcome, Profile, RunReport, Settings, StepFacts, StepKind, lacks_key, unattended,
 };
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Environment, Lineage, Session, SessionError, VaultFolder};
+use potluck_engine::tasks::housekeeping::Housekeeping;
+use potluck_engine::vault::gaps::GapKind;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::notice::{Channel, Notice};
 
 use crate::cli::context::Context;
 use crate::cli::profile::ProfileRun;
 use crate::cli::{Hosted, gaps, os, signalled, status};
 use crate::machine::agent_folder::AgentFolder;
-use crate::session::{Environment, Lineage, Session, SessionError, VaultFolder};
-use crate::tasks::housekeeping::Housekeeping;
-use crate::vault::gaps::GapKind;
-use crate::{ExitCode, human};
 
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let Context { screen, environment: Environment { clock, .. }, .. } = context;

@@ -11,15 +11,20 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::archive::{BackedUp, BackupOptions, Event, OpenStream, PathKind, Pattern, Reporter, Source};
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::nightly::{Ending, ProfileError, Section};
+use potluck_engine::session::home::expanded;
+use potluck_engine::tasks::tags;
+use potluck_engine::vault::commit::HOST_LIMIT;
+use potluck_engine::vault::seal::ZSTD_LEVEL;
+use potluck_engine::{ExitCode, archive, dates, human};
 use potluck_process::signals::StopSignal;
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::text;
 
 use self::summary::{print_dry_run, print_summary};
 use super::typed;
-use crate::archive::{self, BackedUp, BackupOptions, Event, OpenStream, PathKind, Pattern, Reporter, Source};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::files::input::Piped;
@@ -28,11 +33,6 @@ use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::interruption::{self, signalled, signalled_again};
 use crate::machine::agent::settings;
 use crate::os::NameBytes;
-use crate::session::home::expanded;
-use crate::tasks::tags;
-use crate::vault::commit::HOST_LIMIT;
-use crate::vault::seal::ZSTD_LEVEL;
-use crate::{ExitCode, dates, human};
 
 /// Upper limit of `--read-concurrency`.
 const CONCURRENCY_LIMIT: u16 = 256;

@@ -5,6 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::session::Home;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::tasks::{TaskError, drill as task};
+use potluck_engine::vault::keyfile::{Cost, Protection};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::ByteSize;
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -14,12 +20,6 @@ use crate::cli::files::restored::explain;
 use crate::cli::options::Options;
 use crate::cli::sheet::Paper;
 use crate::cli::terminal::console::{Console, Job};
-use crate::cluster::address::NodeAddress;
-use crate::session::Home;
-use crate::session::home::DEFAULT_VAULT;
-use crate::tasks::{TaskError, drill as task};
-use crate::vault::keyfile::{Cost, Protection};
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(after_help = "Exit code 5: a file cannot be read now. 6: one differs from its unchanged original.")]

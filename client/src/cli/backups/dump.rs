@@ -7,24 +7,24 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
+use potluck_engine::archive::temporary::TempFile;
+use potluck_engine::archive::{Restore, RestoreOptions, size_of};
+use potluck_engine::session::home::expanded;
+use potluck_engine::tasks::dump::{ArchiveFormat, Dumped};
+use potluck_engine::tasks::lookup::find_of_machine;
+use potluck_engine::tasks::selection::pick_for;
+use potluck_engine::tasks::{TaskError, dump as task};
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::{ExitCode, human};
 use potluck_process::output::is_closed_pipe;
 
 use super::selection::{FilterFlags, tell_of_others};
-use crate::archive::temporary::TempFile;
-use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::files::restored::{conclude, explain, report_displaced};
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_unlisted};
 use crate::cli::terminal::interruption::remove_when_overdue;
-use crate::session::home::expanded;
-use crate::tasks::TaskError;
-use crate::tasks::dump::{self as task, ArchiveFormat, Dumped};
-use crate::tasks::lookup::find_of_machine;
-use crate::tasks::selection::pick_for;
-use crate::vault::entry::{Entry, Kind};
-use crate::{ExitCode, human};
 
 /// How a folder is packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

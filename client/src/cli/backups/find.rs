@@ -2,19 +2,20 @@
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::archive::{Pattern, Patterns};
+use potluck_engine::human::short;
+use potluck_engine::tasks::find as task;
+use potluck_engine::tasks::find::{FOUND_LIMIT, Match};
+use potluck_engine::vault::entry::Kind;
+use potluck_engine::{ExitCode, dates, human};
 use serde_json::json;
 
 use super::selection::FilterFlags;
-use crate::archive::{Pattern, Patterns};
 use crate::cli::context::Context;
 use crate::cli::files::list;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{warn_of_patterns, warn_of_unlisted};
 use crate::cli::terminal::table::{Cell, Table};
-use crate::human::{self, short};
-use crate::tasks::find::{self as task, FOUND_LIMIT, Match};
-use crate::vault::entry::Kind;
-use crate::{ExitCode, dates};
 
 #[derive(Debug, Args)]
 #[command(

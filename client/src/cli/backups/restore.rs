@@ -7,26 +7,26 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
+use potluck_engine::human::short;
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
+use potluck_engine::tasks::lookup::find_of_machine;
+use potluck_engine::tasks::selection::{keep_those_of, last_quiet_version, pick, pick_for};
+use potluck_engine::tasks::{TaskError, Unobserved};
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::gaps::{Gap, GapKind};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 
 use super::selection::{FilterFlags, tell_of_others};
-use crate::ExitCode;
-use crate::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::files::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use crate::cli::gaps;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job, warn_of_patterns};
-use crate::human::{self, short};
 use crate::os::names;
-use crate::session::home::expanded;
-use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
-use crate::tasks::lookup::find_of_machine;
-use crate::tasks::selection::{keep_those_of, last_quiet_version, pick, pick_for};
-use crate::tasks::{TaskError, Unobserved};
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::gaps::{Gap, GapKind};
 
 /// Most snapshots that are searched for a path that the chosen one lacks.
 const SEARCHED: usize = 120;
@@ -74,7 +74,7 @@ pub(crate) struct RestoreSnapshot {
     #[arg(long, value_name = "TIME", default_value = "2m")]
     wait: Span,
     /// Choose among the snapshots that the vault had at this time, even if they were forgotten since
-    #[arg(long, value_name = "TIME", value_parser = crate::dates::parse)]
+    #[arg(long, value_name = "TIME", value_parser = potluck_engine::dates::parse)]
     at: Option<u64>,
     /// Only show what would be written and replaced
     #[arg(long, short = 'n', conflicts_with = "verify")]
@@ -96,7 +96,7 @@ async fn candidates(
     }
     let mut all = args.filter.filter().among(&context.snapshots(session, state).await?)?;
     if args.snapshot.starts_with(|first: char| first.is_ascii_digit()) && args.snapshot.contains(['-', '.', '/']) {
-        let until_ms = crate::dates::parse_end(&args.snapshot).map_err(Usage)?;
+        let until_ms = potluck_engine::dates::parse_end(&args.snapshot).map_err(Usage)?;
         let oldest = all.first().map(|kept| format!(": the oldest is of {}", human::date(kept.snapshot.time_ms)));
         all.retain(|kept| kept.snapshot.time_ms <= until_ms);
         anyhow::ensure!(!all.is_empty(), Missing(format!("no snapshot is that old{}", oldest.unwrap_or_default())));
@@ -142,7 +142,7 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     if target == Path::new("/") && names::local(b"").is_none() && !args.flat {
         let named = Vec::from_iter(found.iter().map(|(key, _)| key.clone()));
         target = only_drive(if args.paths.is_empty() { &kept.snapshot.paths } else { &named })?;
-        above = crate::vault::path::dir(names::stored(&target))?;
+        above = potluck_engine::vault::path::dir(names::stored(&target))?;
     }
     let includes = !args.include.is_empty();
     let patterns = Patterns::new(pattern_arguments(args.include, args.exclude), &kept.snapshot.paths, false)?;

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::human;
+use potluck_engine::session::ListedSnapshot;
+use potluck_engine::tasks::selection::{SnapshotFilter, others};
 use potluck_proto::text;
 
 use crate::cli::terminal::screen::Screen;
-use crate::human;
-use crate::session::ListedSnapshot;
-use crate::tasks::selection::{SnapshotFilter, others};
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct FilterFlags {

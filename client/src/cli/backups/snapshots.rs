@@ -5,24 +5,24 @@ mod forget;
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::archive::Unlisted;
+use potluck_engine::human::short;
+use potluck_engine::session::ListedSnapshot;
+use potluck_engine::tasks::json::set_path;
+use potluck_engine::tasks::retag::{RetagOptions, Retagged, retag};
+use potluck_engine::tasks::selection::pick;
+use potluck_engine::vault::snapshot::Snapshot;
+use potluck_engine::{ExitCode, human};
 use potluck_process::output;
 use serde_json::json;
 
 pub(crate) use self::forget::{Forget, forget};
 use super::selection::FilterFlags;
-use crate::ExitCode;
-use crate::archive::Unlisted;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::warn_of_unlisted;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::human::{self, short};
-use crate::session::ListedSnapshot;
-use crate::tasks::json::set_path;
-use crate::tasks::retag::{RetagOptions, Retagged, retag};
-use crate::tasks::selection::pick;
-use crate::vault::snapshot::Snapshot;
 
 #[derive(Debug, Args)]
 pub(crate) struct Snapshots {

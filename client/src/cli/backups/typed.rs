@@ -3,12 +3,12 @@
 use std::fs::File;
 use std::path::Path;
 
+use potluck_engine::archive::Pattern;
+use potluck_engine::human;
+use potluck_engine::session::home::expanded;
 use potluck_proto::text::{Text, TextError};
 
-use crate::archive::Pattern;
 use crate::cli::failure::Usage;
-use crate::human;
-use crate::session::home::expanded;
 
 /// Reads a list that a person wrote, of at most `limit` bytes.
 fn list(file: &Path, limit: u64) -> Result<Text, TextError> {

@@ -3,6 +3,11 @@
 use clap::Args;
 use owo_colors::Style;
 use potluck_engine::erase::exclusions;
+use potluck_engine::human::short;
+use potluck_engine::session::{Session, Undone};
+use potluck_engine::tasks::undelete::{Revert, undelete_since};
+use potluck_engine::tasks::waiting;
+use potluck_engine::{ExitCode, dates, human, tasks};
 use serde_json::json;
 
 use super::snapshots::row;
@@ -10,11 +15,6 @@ use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::human::{self, short};
-use crate::session::{Session, Undone};
-use crate::tasks::undelete::{Revert, undelete_since};
-use crate::tasks::{self, waiting};
-use crate::{ExitCode, dates};
 
 #[derive(Debug, Args)]
 #[command(

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::id::ClusterId;
 use serde_json::json;
 
@@ -17,7 +18,6 @@ use crate::cli::options::Options;
 use crate::cli::{os, signalled};
 use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
 use crate::machine::node::OwnNode;
-use crate::{ExitCode, human};
 
 /// A node may take eight seconds to ask the others.
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -1,12 +1,12 @@
 //! `cluster status --json`: an object for each node, and one for the cluster. Scripts rely on every field and value.
 
+use potluck_engine::cluster::NodeStatus;
+use potluck_engine::health::Reports;
 use potluck_proto::member::Standing;
 use potluck_proto::wire::Short;
 use serde_json::{Value, json};
 
 use super::risks::{Doubts, doubts};
-use crate::cluster::NodeStatus;
-use crate::tasks::status::Reports;
 
 pub(super) fn objects(reports: &Reports) -> Vec<Value> {
     let doubts = doubts(reports);

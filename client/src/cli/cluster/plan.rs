@@ -4,6 +4,7 @@
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::{ByteSize, Percent};
 use potluck_proto::planner::Planner;
 use potluck_proto::scheme::{ASSUMED_UPTIME, file_readability, fits, schemes_for, stripes_of_file};
@@ -15,7 +16,6 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(after_help = "A file is readable when each of its blocks is, so larger files need more redundancy.\n\

@@ -3,19 +3,17 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{HomeError, SessionError};
 use potluck_proto::text::bare;
 
-#[cfg(feature = "embedded")]
 pub(crate) use self::node::through_node;
 use super::verdict;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
 use crate::machine::os::service_data;
-use crate::session::home::expanded;
-use crate::session::{HomeError, SessionError};
 
-#[cfg(feature = "embedded")]
 mod node;
 
 #[derive(Debug, Args)]
@@ -39,7 +37,7 @@ impl StatusOptions {
             return if means_a_vault { Err(Usage(clash.into()).into()) } else { Ok(Some(expanded(data.clone()))) };
         }
         let Err(none @ SessionError::Home(HomeError::NoVault(_))) = context.folder() else { return Ok(None) };
-        if means_a_vault || context.vault.is_some() || !cfg!(feature = "embedded") {
+        if means_a_vault || context.vault.is_some() {
             return Err(none.into());
         }
         match std::env::var_os("POTLUCK_DATA").filter(|data| !bare(&data.to_string_lossy()).is_empty()) {
@@ -48,12 +46,4 @@ impl StatusOptions {
             None => Err(Missing(format!("{none}. If a node runs here, name its folder with --data DIR")).into()),
         }
     }
-}
-
-#[cfg(not(feature = "embedded"))]
-pub(crate) fn through_node(
-    _: &crate::cli::terminal::screen::Screen,
-    _: &std::path::Path,
-) -> impl Future<Output = anyhow::Result<crate::tasks::status::Reports>> {
-    std::future::ready(Err(Usage("this program was built without the node, so --data does not work".into()).into()))
 }

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use potluck_engine::health::Reports;
+use potluck_engine::human;
 use potluck_proto::clocks;
 use potluck_proto::id::NodeId;
-
-use crate::human;
-use crate::tasks::status::Reports;
 
 pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();

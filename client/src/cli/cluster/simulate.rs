@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::{ExitCode, human};
 use potluck_node::config::Settings;
 use potluck_node::simulate::{Churn, Model, ModelError, Rare, Report, Trace};
 use potluck_proto::human::{ByteSize, Percent, Span, decimal};
@@ -25,7 +26,6 @@ use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::table::Table;
-use crate::{ExitCode, human};
 
 /// Seconds in a year, and in a twelfth of it.
 const YEAR: f64 = 31_557_600.0;

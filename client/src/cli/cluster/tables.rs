@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use owo_colors::Style;
+use potluck_engine::cluster::NodeStatus;
+use potluck_engine::health::Reports;
+use potluck_engine::human;
 use potluck_proto::member::{FILL_PARTS, Standing};
 use potluck_proto::short;
 use potluck_proto::verdict::{Member, State};
 
 use crate::cli::terminal::table::{Cell, Table};
-use crate::cluster::NodeStatus;
-use crate::human;
-use crate::tasks::status::Reports;
 
 /// Most columns of a list of machines.
 const LIST_COLUMNS: usize = 400;

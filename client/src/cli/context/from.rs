@@ -6,17 +6,16 @@
 use std::path::{Path, PathBuf};
 
 use potluck_engine::copy::{CopyError, CopyFolder, Sources};
+use potluck_engine::human;
+use potluck_engine::session::{Freshness, Opener, Session, VaultFolder};
+use potluck_engine::tasks::waiting;
 use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;
 
 use super::Context;
 use crate::cli::failure::{Missing, NoKey};
-use crate::human;
 use crate::machine::copies;
-use crate::session::{Freshness, Opener, Session, VaultFolder};
-use crate::tasks::waiting;
 
-#[cfg(feature = "embedded")]
 mod nodes {
     pub(super) use potluck_node::store::stopped::is_node;
 
@@ -28,19 +27,6 @@ mod nodes {
         let known = potluck_node::store::stopped::read(path, vault, &mut found);
         sources.add_heads(known.heads, &known.table);
         known.unread
-    }
-}
-
-#[cfg(not(feature = "embedded"))]
-mod nodes {
-    use super::{Path, PathBuf, Sources, VaultId};
-
-    pub(super) fn is_node(_: &Path) -> bool {
-        false
-    }
-
-    pub(super) fn add(_: &mut Sources, _: &Path, _: VaultId) -> Vec<PathBuf> {
-        Vec::new()
     }
 }
 
@@ -122,7 +108,7 @@ impl Folders {
         let (env, passphrase) = (&context.environment, passphrase.as_ref().map(|text| text.as_str()));
         let Some(folder) = self.vault_here(context) else {
             let words = context.ask_words().map_err(|error| match context.options.words {
-                None if error.is::<crate::session::SessionError>() => {
+                None if error.is::<potluck_engine::session::SessionError>() => {
                     NoKey("this vault is not set up here: give its 24 words with --words FILE".into()).into()
                 }
                 _ => error,

@@ -12,15 +12,15 @@ use anyhow::{Context as _, bail};
 use blake3::{Hash, Hasher, OutputReader};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use potluck_engine::archive::walk::Walk;
+use potluck_engine::human;
+use potluck_engine::session::{Meta, Progress, Reader, Session, SessionError, State};
+use potluck_engine::vault::entry::{Entry, Kind};
+use potluck_engine::vault::path;
 use potluck_proto::sync::Mutex;
 
-use crate::archive::walk::Walk;
 use crate::cli::terminal::meter::Meter;
-use crate::human;
 use crate::os::names;
-use crate::session::{Meta, Progress, Reader, Session, SessionError, State};
-use crate::vault::entry::{Entry, Kind};
-use crate::vault::path;
 
 /// Bytes of the generated file.
 const GENERATED: u64 = 256 << 20;

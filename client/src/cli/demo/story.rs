@@ -4,6 +4,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use owo_colors::Style;
+use potluck_engine::human;
+use potluck_engine::session::Home;
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;
@@ -15,8 +17,6 @@ use super::nodes::Nodes;
 use crate::cli::cluster::verdict::painted;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::human;
-use crate::session::Home;
 
 /// Width of a step's name.
 const NAME: usize = 8;

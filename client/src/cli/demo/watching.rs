@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use potluck_engine::human;
+use potluck_engine::session::Home;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -16,9 +18,7 @@ use crate::cli::cluster::verdict::painted;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::dashboard::{ClusterLabel, Dashboard, DemoButton, Prometheus, Scrape};
-use crate::human;
 use crate::os::Group;
-use crate::session::Home;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 

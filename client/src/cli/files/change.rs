@@ -3,17 +3,17 @@
 use std::ffi::{OsStr, OsString};
 
 use clap::Args;
+use potluck_engine::archive::paths::join;
+use potluck_engine::session::{Reader, Session, SessionError, Writer};
+use potluck_engine::tasks::lookup::find;
+use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::path;
+use potluck_engine::{ExitCode, human};
 
-use crate::archive::paths::join;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::os::{NameBytes, names};
-use crate::session::{Reader, Session, SessionError, Writer};
-use crate::tasks::lookup::find;
-use crate::vault::entry::Kind;
-use crate::vault::path;
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 pub(crate) struct Cp {

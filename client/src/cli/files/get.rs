@@ -6,21 +6,21 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::archive::{Restore, RestoreOptions, size_of};
+use potluck_engine::session::{Reader, SessionError};
+use potluck_engine::tasks::lookup::find;
+use potluck_engine::vault::entry::Kind;
+use potluck_engine::vault::path;
+use potluck_engine::{ExitCode, human};
 use potluck_process::output;
 
 use super::restored::{MovedAside, asides, conclude, explain, report_displaced};
 use super::target::{self, Source};
-use crate::archive::{Restore, RestoreOptions, size_of};
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Usage};
 use crate::cli::options::{Options, Which};
 use crate::cli::terminal::console::{Console, Job};
 use crate::os::{NameBytes, names};
-use crate::session::{Reader, SessionError};
-use crate::tasks::lookup::find;
-use crate::vault::entry::Kind;
-use crate::vault::path;
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(

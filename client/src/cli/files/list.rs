@@ -5,21 +5,21 @@ use std::fmt::{Display, Write};
 
 use clap::Args;
 use owo_colors::Style;
+use potluck_engine::archive::Unlisted;
+use potluck_engine::session::Reader;
+use potluck_engine::tasks::json::{entry_object, kind_name};
+use potluck_engine::tasks::lookup::{find, link_target};
+use potluck_engine::tasks::pieces::{FilePieces, PieceHolder};
+use potluck_engine::tasks::{pieces, waiting};
+use potluck_engine::vault::entry::{Content, Entry, Kind};
+use potluck_engine::{ExitCode, dates, human};
 use potluck_process::output;
 
-use crate::archive::Unlisted;
 use crate::cli::context::Context;
 use crate::cli::options::{Options, Which};
 use crate::cli::terminal::console::warn_of_unlisted;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::os::NameBytes;
-use crate::session::Reader;
-use crate::tasks::json::{entry_object, kind_name};
-use crate::tasks::lookup::{find, link_target};
-use crate::tasks::pieces::{self, FilePieces, PieceHolder};
-use crate::tasks::waiting;
-use crate::vault::entry::{Content, Entry, Kind};
-use crate::{ExitCode, dates, human};
 
 /// Most rows aligned together, so that memory stays bounded in a folder of any size.
 const BATCH: usize = 1000;

@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::archive::{Input, OpenStream, PutStats, check_quota};
+use potluck_engine::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
+use potluck_engine::vault::path;
+use potluck_engine::{ExitCode, archive, human};
 
 use super::input::Piped;
 use super::target::{self, Source};
-use crate::archive::{self, Input, OpenStream, PutStats, check_quota};
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
 use crate::os::{NameBytes, names};
-use crate::session::{Committed, OUTAGE, Progress, Reader, Session, SessionError};
-use crate::vault::path;
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(

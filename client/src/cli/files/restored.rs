@@ -1,12 +1,12 @@
 //! What `get`, `restore`, `dump` and `receive` say about the files that they have written.
 
+use potluck_engine::archive::{Displaced, FileError, RestoreError, RestoreStats};
+use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 
-use crate::archive::{Displaced, FileError, RestoreError, RestoreStats};
 use crate::cli::failure;
 use crate::cli::terminal::console::displaced_files;
 use crate::cli::terminal::screen::Screen;
-use crate::{ExitCode, human};
 
 /// The counts of existing files, in parentheses.
 pub(crate) fn asides(stats: &RestoreStats) -> String {

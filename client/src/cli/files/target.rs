@@ -3,7 +3,7 @@
 //! A folder copied to a name becomes that name, whether it exists or not, so that a second run does the same as the
 //! first. A trailing slash copies *into* a folder.
 
-use crate::archive::paths::join;
+use potluck_engine::archive::paths::join;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source<'a> {

@@ -2,17 +2,18 @@
 
 use std::path::Path;
 
+use potluck_engine::archive::PathKind;
+use potluck_engine::human;
+use potluck_engine::human::shell_word;
 use potluck_engine::message::Message;
+use potluck_engine::session::SessionError;
 use potluck_proto::member::Fate;
 
-use crate::archive::PathKind;
 use crate::cli::failure;
-use crate::human::{self, shell_word};
 use crate::machine::MachineError;
 use crate::machine::host::{Notice, Occasion};
 use crate::machine::job::program;
 use crate::machine::node::needs_sudo;
-use crate::session::SessionError;
 
 /// A notice in words. The page shows only the warnings, as its own screens say the rest.
 pub(super) enum Worded {

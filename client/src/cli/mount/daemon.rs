@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use potluck_engine::session::{Home, VaultFolder};
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -19,9 +22,6 @@ use crate::cli::context::from::Folders;
 use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
-use crate::session::{Home, VaultFolder};
-use crate::vault::keys::VaultSecret;
-use crate::{ExitCode, human};
 
 /// The environment variable that tells a process that it is the daemon.
 const VARIABLE: &str = "POTLUCK_IS_DAEMON";

@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::session::{Session, SessionError, VaultFolder};
+use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 use serde_json::json;
 
 use super::teller::Teller;
 use super::{moved, staged, start};
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, Missing};
 use crate::cli::options::Options;
-use crate::human;
 use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
-use crate::session::{Session, SessionError, VaultFolder};
 
 /// How long `umount` waits for the mount's process to exit, and how often it looks.
 const EXIT_DEADLINE: Duration = Duration::from_secs(5);

@@ -1,14 +1,14 @@
 //! Keeps a computer from leaving while it has the only copy of changes that were made in a mount.
 
 use anyhow::Context as _;
+use potluck_engine::human;
 use potluck_engine::message::Message;
+use potluck_engine::session::VaultFolder;
 
 use super::flush::upload;
 use crate::cli::context::Context;
-use crate::human;
 use crate::mount::{Place, Request};
 use crate::operations::leave::{MountOutcome, StagedChanges};
-use crate::session::VaultFolder;
 
 /// Succeeds only if the vault has no writable mount, and the cluster has all changes that are to be kept.
 pub(crate) async fn settle(

@@ -1,15 +1,15 @@
 //! Uploads the changes that were staged for a vault which another computer has moved to new words.
 
 use anyhow::Context as _;
+use potluck_engine::human;
+use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::tasks::moving::predecessors;
 
 use super::start::open_folder;
 use super::teller::Teller;
 use crate::cli::context::Context;
 use crate::cli::failure;
-use crate::human;
 use crate::mount::{self, Place, Request, amount};
-use crate::session::{Session, VaultFolder};
-use crate::tasks::moving::predecessors;
 
 /// Opens the vault on this computer into which the `old` one has been moved, if this computer may write to it.
 pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Session> {

@@ -4,6 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use potluck_engine::session::home::STAGING;
+use potluck_engine::session::{Session, SessionError, VaultFolder};
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::teller::Teller;
@@ -11,9 +14,6 @@ use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::terminal::screen::Screen;
 use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, Staging, amount};
-use crate::session::home::STAGING;
-use crate::session::{Session, SessionError, VaultFolder};
-use crate::{ExitCode, human};
 
 /// How long a command waits for a staging folder that is not its subject.
 const GLANCE: Duration = Duration::from_secs(5);

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use potluck_engine::human;
+use potluck_engine::session::{Session, SessionError, State, VaultFolder};
+use potluck_engine::tasks::selection::pick;
+use potluck_engine::tasks::waiting;
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::options::{Options, Which};
-use crate::human;
 use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts, note_conflicts};
-use crate::session::{Session, SessionError, State, VaultFolder};
-use crate::tasks::selection::pick;
-use crate::tasks::waiting;
 
 /// How long a mount that has the cluster looks for the conflict copies that were made while it was not running.
 const LOOKING_BACK: Duration = Duration::from_secs(3);

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Instant;
 
+use potluck_engine::human;
+
 use super::daemon::Log;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::notices::conflict_words;
 use crate::cli::terminal::screen::Screen;
-use crate::human;
 use crate::mount::{Event, News, Waiting, amount};
 
 pub(super) struct Teller<'a> {

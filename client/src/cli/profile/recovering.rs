@@ -6,11 +6,13 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use potluck_engine::ExitCode;
+use potluck_engine::archive::{FileError, RestoreError};
 use potluck_engine::nightly::{Done, Ending, RunReport, StepFacts, StepKind, nightly_vault, unattended};
 use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
+use potluck_engine::session::{Home, Session, SessionError, VaultFolder};
+use potluck_engine::vault::keyfile::Protection;
 
-use crate::ExitCode;
-use crate::archive::{FileError, RestoreError};
 use crate::cli::context::Context;
 use crate::cli::failure::{self, Failure, NotCertain};
 use crate::cli::options::Options;
@@ -21,8 +23,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::machine::{MachineError, OWN_NODE};
 use crate::operations::selection::keep_folders;
 use crate::os::may_write;
-use crate::session::{Home, Session, SessionError, VaultFolder};
-use crate::vault::keyfile::Protection;
 
 /// The record for the snapshots of a nightly profile. Only a backup that `ends_whole_run` can retire this computer.
 pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {

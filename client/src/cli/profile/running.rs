@@ -10,6 +10,8 @@ use potluck_engine::nightly::{
     AgentFile, Done, Ending, Journal, Outcome, Profile, RunReport, SelectionLog, Skip, StepFacts, StepId, StepKind,
     nightly_vault, to_spread, unattended, waits_for_first_friend,
 };
+use potluck_engine::session::{Choices, Lineage, Session, VaultFolder};
+use potluck_engine::{ExitCode, human};
 
 use super::recovering;
 use super::step::{Step, Task, backup_vaults, cause};
@@ -21,8 +23,6 @@ use crate::cli::options::Options;
 use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
 use crate::machine::scheduled::had_nightly;
-use crate::session::{Choices, Lineage, Session, VaultFolder};
-use crate::{ExitCode, human};
 
 const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
 

@@ -1,10 +1,11 @@
 //! The steps of a run, each with the options of its command.
 
 use futures_util::FutureExt;
+use potluck_engine::ExitCode;
+use potluck_engine::archive::StoreError;
 use potluck_engine::nightly::{Ending, Profile, ProfileError, RunReport, Section, StepKind};
+use potluck_engine::session::{SessionError, VaultFolder};
 
-use crate::ExitCode;
-use crate::archive::StoreError;
 use crate::cli::backups::backup::{Backup, backup};
 use crate::cli::backups::snapshots::{Forget, forget};
 use crate::cli::context::Context;
@@ -16,7 +17,6 @@ use crate::cli::upkeep::check::{Check, check};
 use crate::cli::upkeep::prune::{Prune, prune};
 use crate::cli::upkeep::recode::{Recode, recode};
 use crate::cli::{ONLY_FOR_READERS, unless_interrupted};
-use crate::session::{SessionError, VaultFolder};
 
 #[derive(Debug, Clone)]
 pub(super) struct Step {

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
+use potluck_engine::{ExitCode, human};
 use potluck_gateway::{Doors, Keys, Protocol, Rights, Settings};
 
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::signalled;
 use crate::os::drive::{Drive, DriveCommand, Share};
-use crate::{ExitCode, human};
 
 /// Each mount makes the key of this name anew, and removes it at its end.
 const KEY: &str = "the drive of potluck mount";

@@ -3,6 +3,8 @@
 use std::io::{IsTerminal, stderr, stdin};
 
 use clap::Subcommand;
+use potluck_engine::human;
+use potluck_engine::session::VaultFolder;
 use potluck_gateway::{Key, Keys, Rights};
 use serde_json::{Value, json};
 
@@ -12,8 +14,6 @@ use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
-use crate::human;
-use crate::session::VaultFolder;
 
 const ROTATES: &str = "Does its program keep several backups there and delete the old ones itself? Potluck then takes \
                        no daily snapshots of that folder, and raises no alarm when much of it goes.";

@@ -4,19 +4,18 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
+use potluck_engine::{ExitCode, human};
 use potluck_node::control::{Admits, InviteTerms, Invited, OpenInvite, Text};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use serde_json::json;
 
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
-use crate::human;
 use crate::machine::node::OwnNode;
 use crate::operations::invite::{AbsentMachine, Inviter};
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use clap::Args;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::passphrase_if_any;
@@ -15,8 +17,7 @@ use crate::cli::mount::leaving;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::vault::delete::delete_all;
-use crate::session::VaultFolder;
-use crate::{ExitCode, human, operations};
+use crate::operations;
 
 #[derive(Debug, Args)]
 pub(crate) struct Leave {

@@ -131,14 +131,14 @@ pub(super) fn render(paper: &PrintedPaper) -> Zeroizing<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use potluck_engine::archive::{Secret, Secrets};
+    use potluck_engine::vault::keys::VaultSecret;
+    use potluck_engine::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode};
     use potluck_proto::human::{Address, NODE_PORT};
     use potluck_proto::id::NodeId;
     use potluck_proto::key::SecretKey;
 
     use super::*;
-    use crate::archive::{Secret, Secrets};
-    use crate::vault::keys::VaultSecret;
-    use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode};
 
     const CLUSTER_SEED: [u8; 32] = [9; 32];
 

@@ -7,8 +7,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use potluck_engine::agent::Outcome;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::nightly::Outcome;
 use potluck_engine::recovery::{Plan, Recovery};
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Copies, VaultFolder};
+use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 
 use super::terminal::Terminal;
@@ -21,13 +25,9 @@ use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
-use crate::cluster::address::NodeAddress;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::agent_report::{Report, recovery_object};
 use crate::operations::ways::{self, Loss, Way, Wishes};
-use crate::session::home::expanded;
-use crate::session::{Copies, VaultFolder};
-use crate::{ExitCode, dates, human};
 
 /// The time between two looks at the agent's progress.
 const TICK: Duration = Duration::from_millis(250);

@@ -3,7 +3,11 @@
 use std::io::{BufRead, Read};
 use std::path::Path;
 
+use potluck_engine::archive::paths::as_stored;
 use potluck_engine::message::Message;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::control::Decision;
 use potluck_proto::text::phrase;
 use serde::Serialize;
@@ -11,7 +15,6 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::pdf;
-use crate::archive::paths::as_stored;
 use crate::cli::context::Context;
 use crate::cli::failure::{Interrupted, Usage};
 use crate::cli::machine::host;
@@ -26,9 +29,6 @@ use crate::machine::node::OwnNode;
 use crate::operations::govern::Governor;
 use crate::operations::selection::on_disk;
 use crate::operations::ways::{self, Answer, Guide, PrintedPaper, Question, Way, Wishes};
-use crate::session::VaultFolder;
-use crate::vault::keys::{VaultSecret, WORD_COUNT};
-use crate::vault::sheet::RecoverySheet;
 use crate::{child, explain};
 
 /// Longest answer, in bytes.

@@ -58,7 +58,7 @@ impl Service {
 }
 
 fn tell(notice: ServiceNotice) {
-    let program = crate::human::path(&service::program());
+    let program = potluck_engine::human::path(&service::program());
     match notice {
         ServiceNotice::KeepsNewer => {
             eprintln!("note: the service keeps {program}, which is newer than this program, version {VERSION}");

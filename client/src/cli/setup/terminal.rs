@@ -3,7 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::human;
 use potluck_engine::message::capital;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text::phrase::{self, PhraseError};
 use zeroize::Zeroizing;
@@ -14,15 +18,11 @@ use crate::cli::machine::node_command;
 use crate::cli::sheet::{self, NewSheet};
 use crate::cli::terminal::words::words_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
-use crate::human;
 use crate::machine::MachineError;
 use crate::machine::host::Passphrase;
 use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
 use crate::operations::ways::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
-use crate::session::VaultFolder;
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::RecoverySheet;
 
 const WAYS: [(Choice, &str); 5] = [
     (Choice::Invited, "I have an invitation."),

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use potluck_engine::health::Backups;
+use potluck_engine::human;
+use potluck_engine::human::short;
+use potluck_engine::session::ListedSnapshot;
+
 use crate::cli::terminal::table::Table;
-use crate::human::{self, short};
-use crate::session::ListedSnapshot;
-use crate::tasks::status::Backups;
 
 /// Most other machines on the screen.
 const SHOWN: usize = 4;

@@ -1,12 +1,12 @@
 //! The status for a person at a terminal: what the page's overview has. A healthy one fits 12 lines of 100 columns.
 
 use potluck_engine::health::{Effect, FileRoom, ProblemKind, Status};
+use potluck_engine::human;
 use potluck_proto::notice::Urgency;
 use potluck_proto::verdict::{Answer, State};
 
 use super::backups::when;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::human;
 use crate::machine::agent_report::Report;
 use crate::machine::copies;
 

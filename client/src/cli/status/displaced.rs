@@ -1,12 +1,12 @@
 //! What `potluck status` says about the folders into which restores have moved local files.
 
+use potluck_engine::archive::DisplacedFolder;
 use potluck_engine::health::Status;
+use potluck_engine::human;
+use potluck_engine::session::VaultFolder;
 use serde::Serialize;
 
-use crate::archive::DisplacedFolder;
 use crate::cli::terminal::table::Table;
-use crate::human;
-use crate::session::VaultFolder;
 
 /// Most folders on the screen. JSON has all.
 const SHOWN: usize = 4;

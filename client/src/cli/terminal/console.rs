@@ -4,18 +4,18 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use potluck_engine::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
+use potluck_engine::human::short;
+use potluck_engine::session::OUTAGE;
+use potluck_engine::tasks::{Notice, Observer};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
 
 use super::meter::Meter;
 use super::screen::Screen;
-use crate::ExitCode;
-use crate::archive::{Event, FileError, PatternWarnings, Phase, Reporter, Secret, Unlisted};
 use crate::cli::failure;
-use crate::human::{self, short};
 use crate::os::NameBytes;
-use crate::session::OUTAGE;
-use crate::tasks::{Notice, Observer};
 
 /// Most files named for the same reason, and most nodes named in one message.
 const NAMED: u64 = 20;

@@ -1,11 +1,11 @@
 //! What a search of a vault for its own words has found.
 
+use potluck_engine::human;
 use potluck_engine::message::Message;
+use potluck_engine::session::SessionError;
+use potluck_engine::tasks::theft::Exposure;
 
 use super::screen::Screen;
-use crate::human;
-use crate::session::SessionError;
-use crate::tasks::theft::Exposure;
 
 /// Warns of the files in the vault from which a locked machine could read the words.
 pub(crate) fn warn_of_words(screen: &Screen, found: Result<Exposure, SessionError>) -> Exposure {

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use potluck_engine::ExitCode;
 use potluck_process::signals::{StopSignal, StopSignals};
 
 use super::screen::Screen;
-use crate::ExitCode;
 use crate::cli::process::Hosted;
 
 /// Signals within this time count as one: `timeout` sends one to the program and one to its group.

@@ -7,6 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use potluck_engine::human;
+use potluck_engine::session::{Progress, Session};
+use potluck_engine::tasks::PATIENCE;
 use potluck_proto::sync::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -15,9 +18,6 @@ use tokio::time::Instant;
 use self::backlog::{Backlog, Look};
 use super::screen::Screen;
 use crate::cli::os;
-use crate::human;
-use crate::session::{Progress, Session};
-use crate::tasks::PATIENCE;
 
 /// How often the counters are sampled.
 const TICK: Duration = Duration::from_millis(100);

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use potluck_engine::archive::{Event, Reporter};
+use potluck_engine::health::doubts;
+use potluck_engine::human;
+use potluck_engine::human::short;
+use potluck_engine::session::{Progress, Session};
+use potluck_engine::tasks::{Notice, Observer};
+use potluck_engine::vault::merge::{Conflict, ConflictKind};
 use potluck_proto::text::excerpt;
 
 use super::meter::Meter;
 use super::screen::Screen;
-use crate::archive::{Event, Reporter};
 use crate::cli::failure;
-use crate::human::{self, short};
-use crate::session::{Progress, Session};
-use crate::tasks::status::doubts;
-use crate::tasks::{Notice, Observer};
-use crate::vault::merge::{Conflict, ConflictKind};
 
 impl Observer for Screen {
     fn working_on(&self, what: &str, progress: &Arc<Progress>, session: &Session) -> Box<dyn Send> {

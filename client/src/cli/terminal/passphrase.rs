@@ -5,6 +5,9 @@ use std::io::{ErrorKind, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use potluck_engine::session::VaultFolder;
+use potluck_engine::session::home::expanded;
+use potluck_engine::vault::keyfile::spelling;
 use potluck_process::output::spawn_piped;
 use potluck_process::signals::forward_ctrl_c;
 use potluck_proto::text::{Decoded, TextError, excerpt};
@@ -12,9 +15,6 @@ use zeroize::Zeroizing;
 
 use crate::cli::failure::{Interrupted, NoPassphrase};
 use crate::cli::options::Options;
-use crate::session::VaultFolder;
-use crate::session::home::expanded;
-use crate::vault::keyfile::spelling;
 
 /// Environment variable that holds the passphrase.
 pub(crate) const VARIABLE: &str = "POTLUCK_PASSPHRASE";

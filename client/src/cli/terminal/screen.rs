@@ -5,15 +5,15 @@ use std::io::{self, IsTerminal};
 use std::sync::Arc;
 
 use owo_colors::{OwoColorize, Style};
+use potluck_engine::cluster::members::Absentees;
 use potluck_engine::message::Message;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::sync::Mutex;
 
 use super::qr;
+use crate::child;
 use crate::cli::options::Options;
-use crate::cli::os;
-use crate::cli::process;
-use crate::cluster::members::Absentees;
-use crate::{ExitCode, child, human};
+use crate::cli::{os, process};
 
 /// Most columns of a warning or an error, however long the input that it quotes.
 const MESSAGE_COLUMNS: usize = 2000;

@@ -3,10 +3,10 @@
 use std::fmt::Write;
 
 use owo_colors::Style;
+use potluck_engine::human;
 use unicode_width::UnicodeWidthStr;
 
 use super::screen::Screen;
-use crate::human;
 
 /// Spaces between two columns.
 const GAP: usize = 2;

@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::Context as _;
+use potluck_engine::session::SessionError;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::text::phrase::{PhraseError, hint};
 use zeroize::Zeroizing;
 
 use super::prompt;
 use crate::cli::failure::NoKey;
-use crate::session::SessionError;
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::RecoverySheet;
 
 /// Reads a whole sheet from a file, or from standard input without one or for `-`.
 pub(crate) fn whole_sheet(file: Option<&Path>) -> anyhow::Result<Zeroizing<String>> {

@@ -6,7 +6,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use potluck_engine::health::Guarded;
 use potluck_engine::nightly::{ProfileError, Section};
+use potluck_engine::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
+use potluck_engine::tasks::check::severity;
+use potluck_engine::tasks::waiting;
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::prune::tell_losses;
@@ -16,11 +21,6 @@ use crate::cli::context::from::Folders;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::session::{Absent, Broken, Lacking, Portion, Progress, Session, SessionError, State};
-use crate::tasks::check::severity;
-use crate::tasks::status::Guarded;
-use crate::tasks::waiting;
-use crate::{ExitCode, human};
 
 /// Most faults that are named one by one.
 const NAMED: usize = 20;

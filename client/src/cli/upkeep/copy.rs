@@ -7,6 +7,8 @@ use std::time::Instant;
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
 use potluck_engine::nightly::{Profile, unattended};
+use potluck_engine::session::{Copies, Progress, Session, UpdateOptions, Updated};
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use crate::cli::context::Context;
@@ -15,8 +17,6 @@ use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::machine::copies;
-use crate::session::{Copies, Progress, Session, UpdateOptions, Updated};
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(after_help = "The copy stays encrypted. From now on the agent updates it whenever its disk is there.\n\
@@ -161,8 +161,8 @@ pub(crate) async fn update(
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
     let (vault, clock) = (context.folder()?, &context.environment.clock);
     let download = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default().download;
-    let speed = crate::session::Speed { download, ..context.environment.speed };
-    let environment = crate::session::Environment { speed, ..context.environment.clone() };
+    let speed = potluck_engine::session::Speed { download, ..context.environment.speed };
+    let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };
     for path in copies::due(&vault, clock()) {
         match Session::open(&environment, unattended(&vault)?, None).await {
             Ok(session) => {

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use potluck_engine::nightly::{ProfileError, Section};
+use potluck_engine::session::{Absent, Loss, Losses, Plan, Progress, Session};
+use potluck_engine::tasks::prune::{COMMITS, MAX_UNUSED, PruneOptions};
+use potluck_engine::tasks::{Notice, Observer, TaskError, prune as task};
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::options::Options;
@@ -14,10 +17,6 @@ use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::notices::Relay;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::Table;
-use crate::human;
-use crate::session::{Absent, Loss, Losses, Plan, Progress, Session};
-use crate::tasks::prune::{self as task, COMMITS, MAX_UNUSED, PruneOptions};
-use crate::tasks::{Notice, Observer, TaskError};
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "Data that no file or snapshot needs goes to the nodes' trash. It is deleted after seven days \

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use clap::Args;
+use potluck_engine::session::{Progress, Session, Weak};
+use potluck_engine::tasks::prune::PruneOptions;
+use potluck_engine::tasks::{Notice, Observer, recode as task};
+use potluck_engine::{ExitCode, human};
 use potluck_proto::sync::Mutex;
 use serde_json::json;
 
@@ -11,10 +15,6 @@ use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::notices::Relay;
-use crate::session::{Progress, Session, Weak};
-use crate::tasks::prune::PruneOptions;
-use crate::tasks::{Notice, Observer, recode as task};
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(

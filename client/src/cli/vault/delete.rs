@@ -1,6 +1,9 @@
 //! `potluck vault delete`: removes everything from a vault and frees its space.
 
 use clap::Args;
+use potluck_engine::session::Session;
+use potluck_engine::tasks::delete::Deletion;
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use crate::cli::context::Context;
@@ -8,9 +11,6 @@ use crate::cli::mount::staged::Doomed;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt::agree;
 use crate::cli::upkeep::prune;
-use crate::session::Session;
-use crate::tasks::delete::Deletion;
-use crate::{ExitCode, human};
 
 #[derive(Debug, Args)]
 #[command(

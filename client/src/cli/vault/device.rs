@@ -2,6 +2,8 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use owo_colors::Style;
+use potluck_engine::session::{Device, Session, State};
+use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::cert::Rights;
 use serde_json::json;
 
@@ -9,8 +11,6 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::session::{Device, Session, State};
-use crate::{ExitCode, dates, human};
 
 /// What revoking does not do.
 const KEYS_STAY: &str = "It keeps the vault's keys: anyone who had access and runs a node can still read what is \

@@ -1,10 +1,10 @@
 //! Describes a vault's contents. Snapshots come first, because most vaults have nothing else.
 
+use potluck_engine::human;
+use potluck_engine::session::{ListedSnapshot, Session, SessionError, State, latest};
 use serde_json::Value;
 
 use crate::cli::context::Context;
-use crate::human;
-use crate::session::{ListedSnapshot, Session, SessionError, State, latest};
 
 /// The snapshots and the present files of a state.
 pub(super) struct Holds<'s> {

@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use potluck_engine::health::Guarded;
+use potluck_engine::session::Session;
+use potluck_engine::tasks::theft::Exposure;
+use potluck_engine::tasks::waiting;
+use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 use serde_json::json;
 
@@ -11,11 +16,6 @@ use crate::cli::context::Context;
 use crate::cli::options::Options;
 use crate::cli::sheet::ask_for_paper;
 use crate::cli::terminal::exposure::warn_of_words;
-use crate::session::Session;
-use crate::tasks::status::Guarded;
-use crate::tasks::theft::Exposure;
-use crate::tasks::waiting;
-use crate::{ExitCode, human};
 
 /// A longer delay is a slip.
 const LONGEST: Duration = Duration::from_secs(3650 * 86_400);
@@ -57,13 +57,12 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     let (screen, passphrase) = (context.screen, context.passphrase()?);
     let session = context.open_with(passphrase.clone()).await?;
     session.unlock(ask_for_paper(context)?)?;
-    let is_for_nights = cfg!(feature = "embedded") && session.folder().nightly_home().path().exists();
+    let is_for_nights = session.folder().nightly_home().path().exists();
     let kept = passphrase.clone().filter(|_| args.keep_passphrase || !is_for_nights);
     waiting(screen, "nodes to list this machine", session.lock(protection(&kept))).await?;
     if kept != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
-    #[cfg(feature = "embedded")]
     crate::machine::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
     let exposure = search_for_words(context, &session).await;
     tell(context, &session, Some(&exposure))?;

@@ -3,6 +3,11 @@
 use std::sync::Arc;
 
 use clap::Args;
+use potluck_engine::session::home::MOVED;
+use potluck_engine::session::{OUTAGE, Progress, State};
+use potluck_engine::tasks::TaskError;
+use potluck_engine::tasks::moving::Move;
+use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::durable;
 use serde_json::json;
 
@@ -14,11 +19,6 @@ use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt::agree;
 use crate::machine::agent;
-use crate::session::home::MOVED;
-use crate::session::{OUTAGE, Progress, State};
-use crate::tasks::TaskError;
-use crate::tasks::moving::Move;
-use crate::{ExitCode, dates, human};
 
 #[derive(Debug, Args)]
 #[command(
@@ -44,7 +44,6 @@ pub(crate) struct MoveVault {
 }
 
 /// Moves the chosen vault into the one with this `name`, and then deletes it. The member has agreed to that.
-#[cfg(feature = "embedded")]
 pub(in crate::cli) async fn move_into(context: &Context<'_>, name: &str) -> anyhow::Result<ExitCode> {
     run(context, MoveVault { to: name.into(), at: None, keep: false, yes: true, options: Options::default() }).await
 }
@@ -90,7 +89,7 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         human::count(copied.snapshots, "snapshot"),
         human::count(copied.files, "present file")
     ))?;
-    if !crate::session::Copies::of(from.folder()).all.is_empty() {
+    if !potluck_engine::session::Copies::of(from.folder()).all.is_empty() {
         screen
             .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
     }

@@ -5,7 +5,13 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::cluster::join::JoinError;
 use potluck_engine::message::{Message, Remedy};
+use potluck_engine::session::{Session, SessionError, State, VaultFolder};
+use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
+use potluck_engine::tasks::waiting;
+use potluck_engine::{ExitCode, dates, human};
 use serde_json::json;
 
 use super::{Keeping, named_folder, new_folder, protection, show_found};
@@ -19,12 +25,6 @@ use crate::cli::terminal::exposure::tell_of_search;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::words::read_words;
 use crate::cli::terminal::{passphrase, prompt};
-use crate::cluster::address::NodeAddress;
-use crate::cluster::join::JoinError;
-use crate::session::{Session, SessionError, State, VaultFolder};
-use crate::tasks::theft::{Exposure, LockedOut, Theft};
-use crate::tasks::waiting;
-use crate::{ExitCode, dates, human};
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
@@ -102,7 +102,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         _ => context.state(&session, false).await?,
     };
     show_found(context, &session, &state).await?;
-    if cfg!(feature = "embedded") && !out.as_ref().is_some_and(|out| out.secret_exposed) {
+    if !out.as_ref().is_some_and(|out| out.secret_exposed) {
         screen.remark(
             "'potluck recover' puts a lost computer's files and settings here. 'potluck join' only sets up backups.",
         )?;

@@ -38,7 +38,7 @@ fn menu_entry(name: &str) -> Result<PathBuf, MachineError> {
 
 /// A comment that says whose a file is.
 fn mark(home: &Path) -> String {
-    format!("# Made by 'potluck join' for the vaults in {}\n", for_systemd(&crate::human::path(home)))
+    format!("# Made by 'potluck join' for the vaults in {}\n", for_systemd(&potluck_engine::human::path(home)))
 }
 
 /// What starts the agent of one folder of vaults.

@@ -113,7 +113,7 @@ fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
         "the node's service cannot enter {}: your desktop mounts that disk for you alone. The disk was not added. \
          Have it mounted at start-up below /mnt, with 'Edit Mount Options' in the program Disks or with a line in \
          /etc/fstab, and choose it there",
-        crate::human::path(disk)
+        potluck_engine::human::path(disk)
     )))
 }
 
@@ -122,7 +122,10 @@ fn open_disk(disk: &Path) -> Result<(), MachineError> {
     refuse_private_mount(disk)?;
     let shelf = disk.join(SHELF);
     if shelf.is_symlink() {
-        return Err(MachineError::Process(format!("{} is a link: name the disk itself", crate::human::path(&shelf))));
+        return Err(MachineError::Process(format!(
+            "{} is a link: name the disk itself",
+            potluck_engine::human::path(&shelf)
+        )));
     }
     let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
     let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {

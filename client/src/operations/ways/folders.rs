@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::archive::{PathKind, Source};
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::session::home::expanded;
 use potluck_proto::text::bare;
 
 use super::guide::{Answer, Asker, Guide, Question, refuse};
-use crate::archive::{PathKind, Source};
-use crate::human;
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice};
-use crate::session::VaultFolder;
-use crate::session::home::expanded;
 
 /// How deep `join` looks for links, and how many it offers.
 const LINK_LEVELS: usize = 2;

@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 
 use potluck_engine::message::Message;
+use potluck_engine::session::VaultFolder;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::club::Prospect;
 use serde::{Deserialize, Deserializer, Serialize};
 use zeroize::Zeroizing;
@@ -11,9 +14,6 @@ use crate::machine::error::MachineError;
 use crate::machine::host::Passphrase;
 use crate::machine::join::PassphraseUse;
 use crate::machine::node::OwnNode;
-use crate::session::VaultFolder;
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::RecoverySheet;
 
 /// Presents questions and papers. It decides nothing.
 pub(crate) trait Guide {

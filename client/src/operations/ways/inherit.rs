@@ -4,23 +4,24 @@
 
 use std::path::{Path, PathBuf};
 
+use potluck_engine::archive::paths::as_stored;
+use potluck_engine::archive::{PathKind, readable_snapshots};
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{Profile, Settings};
 use potluck_engine::recovery::{LostComputer, Places, Plan};
+use potluck_engine::session::{Choices, Copies, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::setup::RecordedCopy;
 use potluck_proto::durable;
 use potluck_proto::human::Span;
 use toml::{Table, Value};
 
-use crate::archive::paths::as_stored;
-use crate::archive::{PathKind, readable_snapshots};
 use crate::machine::agent;
 use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase};
 use crate::machine::nightly::Nightly;
-use crate::session::{Choices, Copies, VaultFolder};
-use crate::tasks::waiting;
-use crate::vault::setup::RecordedCopy;
-use crate::{human, os};
+use crate::os;
 
 /// The profile's keys above its sections and under `[backup]` that can do no harm.
 const SPEEDS: [&str; 2] = ["limit-upload", "limit-download"];

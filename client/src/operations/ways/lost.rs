@@ -2,9 +2,18 @@
 
 use std::path::PathBuf;
 
+use potluck_engine::archive::readable_snapshots;
+use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::computers::{note_successor, withdraw_successor};
+use potluck_engine::health::doubts;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{LostComputer, Recovery};
+use potluck_engine::session::{Choices, Lineage, ListedSnapshot, Session, SessionError, State, VaultFolder};
+use potluck_engine::tasks::theft::LockedOut;
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::gaps::GapKind;
+use potluck_engine::vault::keyfile::KeyfileError;
+use potluck_engine::{dates, human};
 use potluck_proto::durable;
 use potluck_proto::member::Fate;
 use potluck_proto::text::{bare, same_name};
@@ -13,8 +22,6 @@ use super::guide::{Answer, Asker, Guide, Listed, Question, refuse};
 use super::planning::{Agreed, Planning};
 use super::shut_out::{lock, lock_out, retire, retire_machine};
 use super::{Loss, Wishes, succession, words};
-use crate::archive::readable_snapshots;
-use crate::cluster::address::NodeAddress;
 use crate::machine::agent::OwnAgent;
 use crate::machine::agent_folder::AgentFolder;
 use crate::machine::container;
@@ -22,13 +29,6 @@ use crate::machine::error::{MachineError, step, unwritten};
 use crate::machine::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::machine::join::{PassphraseUse, note_sheet_shown, protection};
 use crate::machine::nightly::Nightly;
-use crate::session::{Choices, Lineage, ListedSnapshot, Session, SessionError, State, VaultFolder};
-use crate::tasks::status::doubts;
-use crate::tasks::theft::LockedOut;
-use crate::tasks::waiting;
-use crate::vault::gaps::GapKind;
-use crate::vault::keyfile::KeyfileError;
-use crate::{dates, human};
 
 /// A vault that was found by its words.
 pub(super) struct Found {

@@ -1,13 +1,12 @@
 //! What the web UI's two papers say: the recovery sheet, and the cluster's key. The screen and the PDF show the same.
 
+use potluck_engine::archive::Secrets;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::phrase::Key;
 use serde::Serialize;
-
-use crate::archive::Secrets;
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::RecoverySheet;
 
 /// The headings above and below a sheet's addresses.
 pub(super) const ADDRESSES_HEADING: &str = "Addresses of the club";

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{self, LostComputer, Recovery};
+use potluck_engine::session::{ListedSnapshot, Session, State};
 use potluck_proto::text::bare;
 
 use super::guide::{Answer, Asker, Guide, ListedBackup, Plan, Question, refuse};
 use super::inherit::Inheritance;
 use super::{Loss, folders};
-use crate::human;
 use crate::machine::error::MachineError;
 use crate::machine::node::free_in;
-use crate::session::{ListedSnapshot, Session, State};
 
 const GIVES_SPACE: &str = "The lost computer gave space to the club. This one gives as much in its place, as far as its \
                            disk has room. Your system may ask for your password for that.";

@@ -2,13 +2,13 @@
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{LostComputer, ShutOut};
+use potluck_engine::session::{Session, SessionError};
+use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
+use potluck_engine::tasks::waiting;
 
 use crate::machine::error::{MachineError, step, step_with};
 use crate::machine::host::{Host, Notice, Passphrase};
 use crate::machine::join::protection;
-use crate::session::{Session, SessionError};
-use crate::tasks::theft::{Exposure, LockedOut, Theft};
-use crate::tasks::waiting;
 
 fn not_out() -> Message {
     Message::new(

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::archive::{Excludes, PathKind, Pattern, Source};
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::message::Message;
 use potluck_proto::club::Prospect;
@@ -11,7 +12,6 @@ use potluck_proto::human::ByteSize;
 
 use super::guide::{Answer, Asker, Guide, Outlook, Question, refuse};
 use super::{Answers, Club, folders};
-use crate::archive::{Excludes, PathKind, Pattern, Source};
 use crate::machine::copies::real_path;
 use crate::machine::error::MachineError;
 use crate::machine::host::Notice;

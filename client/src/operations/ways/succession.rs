@@ -2,6 +2,8 @@
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
+use potluck_engine::session::Session;
+use potluck_engine::tasks::waiting;
 use potluck_node::cli::About;
 use potluck_node::control::Readmission;
 use potluck_proto::id::ClusterId;
@@ -14,8 +16,6 @@ use super::{Wishes, space};
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice, Passphrase};
 use crate::machine::join::{Admission, Join, JoinOptions, PassphraseUse};
-use crate::session::Session;
-use crate::tasks::waiting;
 
 /// Tells the club of the node that has run on a `lost` computer. Returns whether there was one to tell of.
 pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&LostComputer>, fate: Fate) -> bool {

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::cluster::join::JoinError;
 use potluck_engine::message::Message;
+use potluck_engine::session::{Environment, Session, SessionError, State, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::keys::VaultSecret;
+use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use tokio::time::Instant;
 
 use super::guide::{Answer, Asker, Guide, Question, refuse};
 use super::paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
 use super::{Code, Wishes};
-use crate::cluster::address::NodeAddress;
-use crate::cluster::join::JoinError;
 use crate::machine::error::MachineError;
 use crate::machine::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::machine::join::{PassphraseUse, protection};
-use crate::session::{Environment, Session, SessionError, State, VaultFolder};
-use crate::tasks::waiting;
-use crate::vault::keyfile::Protection;
-use crate::vault::keys::VaultSecret;
-use crate::vault::sheet::{RecoverySheet, SheetError};
 
 const WHERE_ELSE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
 the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";

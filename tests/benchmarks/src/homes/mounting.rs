@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use potluck::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
-use potluck::session::Home;
-use potluck::tasks::Unobserved;
-use potluck::tasks::find::find;
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
+use potluck_engine::session::Home;
+use potluck_engine::tasks::Unobserved;
+use potluck_engine::tasks::find::find;
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::Direction;
 use potluck_tests::homes::laptop::Laptop;

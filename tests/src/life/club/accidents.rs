@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use potluck::vault::sheet::RecoverySheet;
+use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::invite::Invitation;
 use potluck_proto::member::{Fate, Standing};
 use potluck_proto::stripe::Scheme;
@@ -184,7 +184,7 @@ impl ClubLife {
         let sheet: RecoverySheet = std::fs::read_to_string(&self.friends[at].sheet)?.parse()?;
         self.seat(at);
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
-        let session = potluck::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
+        let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
         session.unlock(sheet.secret)?;
         anyhow::ensure!(session.report_machine(former, fate).await?, "there is nothing to report");
         self.settle().await;

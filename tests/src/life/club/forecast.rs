@@ -66,7 +66,7 @@ impl ClubLife {
     pub(super) async fn survey(&mut self) -> anyhow::Result<Club> {
         self.seat(self.host());
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
-        let session = potluck::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
+        let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
         session.cluster().refresh().await?;
         let nodes = session.cluster().status_for_verdict().await;
         session.close().await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use potluck::cli::Exit;
-use potluck_engine::agent::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, Journal, Outcome};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::admin;
 use rand::RngExt;

@@ -6,7 +6,7 @@ use std::fs;
 use std::ops::Range;
 
 use anyhow::Context;
-use potluck_engine::agent::{AgentFile, Journal, Outcome};
+use potluck_engine::nightly::{AgentFile, Journal, Outcome};
 use potluck_engine::recovery::Recovery;
 
 use super::Member;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use potluck::session::Session;
 use potluck_engine::recovery::Recovery;
+use potluck_engine::session::Session;
 use potluck_engine::tasks::browse::{Hit, Query, Sources, search};
 use potluck_engine::tasks::storage::computers;
 

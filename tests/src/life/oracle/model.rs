@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use potluck::vault::commit::RootPointer;
-use potluck::vault::keys::VaultKeys;
+use potluck_engine::vault::commit::RootPointer;
+use potluck_engine::vault::keys::VaultKeys;
 use potluck_proto::id::{HeadId, StripeId};
 use tokio::time::Instant;
 

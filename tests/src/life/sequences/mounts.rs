@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use potluck::session::{Environment, Reader, Session};
-use potluck::vault::entry::{Entry, Kind};
-use potluck_engine::session::is_loss;
+use potluck_engine::session::{Environment, Reader, Session, is_loss};
+use potluck_engine::vault::entry::{Entry, Kind};
 use potluck_engine::volume::view::{Access, Caller, New, SetStat};
 use potluck_engine::volume::{Event, Settings, Staging, Volume, VolumeError};
 use tokio::sync::mpsc;

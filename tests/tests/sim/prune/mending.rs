@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::Cursor;
 
-use potluck::session::{Draft, ListedSnapshot, Portion, Progress, Session};
-use potluck::vault::entry::{Content, Entry};
-use potluck::vault::snapshot::Snapshot;
+use potluck_engine::health::Reports;
+use potluck_engine::session::{Draft, ListedSnapshot, Portion, Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
-use potluck_engine::tasks::status::Reports;
+use potluck_engine::vault::entry::{Content, Entry};
+use potluck_engine::vault::snapshot::Snapshot;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::Answer;
 use potluck_tests::cluster::{SimCluster, quick};

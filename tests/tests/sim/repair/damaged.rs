@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use potluck::cluster::ReadError;
+use potluck_engine::cluster::ReadError;
 use potluck_node::config::Settings;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::blocks::BLOCK_LEN;

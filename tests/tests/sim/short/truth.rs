@@ -1,7 +1,7 @@
 //! Losses that no holder reports by itself. The verdict must fall, and repair must put back what it can.
 
-use potluck::session::{Progress, Session, SessionError};
-use potluck::vault::keyfile::Protection;
+use potluck_engine::session::{Progress, Session, SessionError};
+use potluck_engine::vault::keyfile::Protection;
 use potluck_node::node::Node;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
@@ -552,7 +552,7 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
 fn nor_does_it_while_the_older_images_start_one_by_one() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 7, "1+2").await;
-        session.outlast(potluck::session::OUTAGE);
+        session.outlast(potluck_engine::session::OUTAGE);
         let images = Vec::from_iter((0..7).map(|number| cluster.copy_of(number).unwrap()));
         commit(&cluster, &session, "lost").await;
         let mut writer = session.writer().await.unwrap();

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use potluck::session::{Session, Undo};
-use potluck::vault::entry::Entry;
+use potluck_engine::session::{Session, Undo};
 use potluck_engine::tasks::deletions::LargeDeletion;
 use potluck_engine::tasks::undelete::{Revert, undelete_since};
+use potluck_engine::vault::entry::Entry;
 use potluck_tests::cluster::quick;
 use potluck_tests::sim::{self, NetConfig};
 use potluck_tests::vaults::{self, newest, read, remove, store};

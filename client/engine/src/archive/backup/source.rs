@@ -71,7 +71,6 @@ impl<'a> Source<'a> {
     }
 
     /// Leaves out the known paths of these kinds, unless they are named.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_kinds(mut self, kinds: &[PathKind]) -> Self {
         self.filter.kinds = kinds.into();
@@ -79,7 +78,6 @@ impl<'a> Source<'a> {
     }
 
     /// The clouds and decrypted views that are mounted inside the folders, and are left out.
-    #[doc(hidden)]
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
         let Filter { kinds, disks, nested, .. } = &self.filter;
@@ -89,7 +87,6 @@ impl<'a> Source<'a> {
     }
 
     /// The bytes of the trash and the caches that are left out, as far as they are found within about this time.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved_within(&self, time: std::time::Duration) -> u64 {
         let begun = std::time::Instant::now();
@@ -150,7 +147,6 @@ impl<'a> Source<'a> {
     }
 
     /// The same as far as it is found within this time, and whether that is all.
-    #[doc(hidden)]
     #[must_use]
     pub fn size_within(&self, time: std::time::Duration) -> (u64, bool) {
         let begun = std::time::Instant::now();
@@ -158,7 +154,6 @@ impl<'a> Source<'a> {
     }
 
     /// The same as far as it is found while a condition holds, and whether that is all.
-    #[doc(hidden)]
     pub fn size_while(&self, goes_on: impl Fn() -> bool) -> (u64, bool) {
         let mut walk = self.walk();
         let bytes = walk.by_ref().take_while(|_| goes_on()).flatten().map(|found| found.size()).sum();

@@ -16,7 +16,6 @@ pub(crate) const BY_HAND_MS: u64 = 8 * 86_400_000;
 
 /// How this computer's own files stand.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Computer {
     /// When its last complete backup ended, in milliseconds since 1970.
     pub backed_up_ms: Option<u64>,

@@ -16,7 +16,6 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
 /// What a status says about theft.
 #[derive(Debug, Clone, Default, Serialize)]
-#[non_exhaustive]
 pub struct Guarded {
     /// This machine does not have the vault's secret.
     pub locked: bool,

@@ -13,7 +13,6 @@ use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct LocalFacts {
     /// The agent's runs, if it looks after this vault.
     pub journal: Option<Journal>,
@@ -99,7 +98,6 @@ impl LocalFacts {
 
 /// A profile that is to run every day.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct ScheduledBackup {
     /// Its file.
     pub profile: PathBuf,

@@ -44,7 +44,6 @@ pub struct Reports {
     /// The asking member's verdict in its parts.
     pub(super) worded: Option<MemberVerdict>,
     /// Too few machines answer for the asking vault to save a backup.
-    #[doc(hidden)]
     pub missing_quorum: Option<MissingQuorum>,
     pub(crate) room: Room,
     pub(super) club: Club,

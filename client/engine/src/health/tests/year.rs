@@ -6,8 +6,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::healthy;
-use crate::health::{Findings, Letter, Told};
-use crate::nightly::{Circumstances, DAY_MS, HOUR_MS, Hold, Journal, MINUTE_MS, Next, Outcome, Settings};
+use crate::health::{Findings, Letter, LocalFacts, ScheduledBackup, Status, Told};
+use crate::nightly::{Circumstances, DAY_MS, HOUR_MS, Hold, Journal, MINUTE_MS, Next, Outcome, Record, Settings};
 
 /// A midnight in UTC.
 const START_MS: u64 = 20_000 * DAY_MS;
@@ -81,7 +81,7 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
                     if told.is_survey_due(&journal, now) {
                         told.surveyed(&Findings::of(&healthy()), now);
                     }
-                    told.judge(Findings::of_runs(&journal, None, hold, now), &[Channel::Mail], "desk", now);
+                    told.judge(findings_for_runs(&journal, hold, now), &[Channel::Mail], "desk", now);
                 }
                 late_for = if now - good_ms > 2 * DAY_MS { late_for + STEP_MS } else { 0 };
                 for Letter { notice, .. } in told.outbox.drain(..) {
@@ -107,4 +107,13 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
         }
         assert!(notices > 10 && journal.runs.len() <= 50, "seed {seed}: {notices}");
     }
+}
+
+/// What the agent finds from its journal alone, without asking the nodes.
+fn findings_for_runs(journal: &Journal, hold: Option<Hold>, now_ms: u64) -> Findings {
+    let record = Record { profile: "nightly.toml".into(), since_ms: 0, succeeded_ms: None, failure: None };
+    let facts = LocalFacts { journal: Some(journal.clone()), hold, ..LocalFacts::default() };
+    let mut status = Status::at_home(facts, now_ms);
+    status.scheduled.push(ScheduledBackup { is_nightly: true, record: Some(record), ..ScheduledBackup::default() });
+    Findings::of(&status)
 }

@@ -38,14 +38,12 @@ impl Profile {
     }
 
     /// Whether it lacks such a section, as with several backups. Only a person changes those.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_changed_by_hand(&self) -> bool {
         self.backup().is_err()
     }
 
     /// The folders of all its backups.
-    #[doc(hidden)]
     pub fn folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
         if !self.is_changed_by_hand() {
             return self.paths("paths");

@@ -9,7 +9,6 @@ use crate::vault::VaultError;
 
 /// Names in it are ready for display.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum GiftError {
     #[error(transparent)]
     Session(#[from] SessionError),

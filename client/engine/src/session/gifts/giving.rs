@@ -61,7 +61,6 @@ pub struct Given {
 impl Writer {
     /// Gives a file or folder, as [`Reader::lookup`] has returned it, and commits. The reader must be of this writer's
     /// base or of one of its snapshots, or else a prune may have freed the data.
-    #[doc(hidden)]
     pub async fn give(
         mut self,
         reader: &Reader,

@@ -168,7 +168,6 @@ impl Writer {
 
 impl Session {
     /// Ends the open gifts to this member of any of these keys, or of a path above or below one. Returns their labels.
-    #[doc(hidden)]
     pub async fn end_gifts(&self, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
         self.may_remove().map_err(|_| GiftError::NoRight)?;
         let mut writer = self.writer().await?;

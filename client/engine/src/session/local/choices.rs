@@ -18,7 +18,6 @@ const ERASED_IN_SETUP: usize = 16;
 /// A member's choices for one vault on this computer. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Choices {
     /// Gaps of this kind at or below this path are accepted for good.
     pub accepted: BTreeSet<(GapKind, String)>,
@@ -35,7 +34,6 @@ pub struct Choices {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_friend: bool,
     /// The erasures that have changed the nightly profile.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub erased: Vec<ErasedPath>,
 }

@@ -20,7 +20,6 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 /// How one copy stands. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct KeptCopy {
     /// When its last complete update began.
     pub updated_ms: Option<u64>,
@@ -83,7 +82,6 @@ impl KeptCopy {
 /// A vault's copies, by their absolute paths. Its nightly device shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-#[non_exhaustive]
 pub struct Copies {
     /// Each copy.
     pub all: BTreeMap<PathBuf, KeptCopy>,

@@ -19,7 +19,6 @@ impl VaultFolder {
 
     /// The places in or around these kept folders that say nothing about their files now: a folder whose disk is
     /// unplugged or exchanged, and a mount that hangs. It blocks for a minute for each new such mount.
-    #[doc(hidden)]
     #[must_use]
     pub fn out_of_reach(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
         let mounted = MountedDisks::now();

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use potluck_proto::cert::{DeviceCert, VaultCert};
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ClusterId, DeviceId, VaultId};
@@ -18,17 +17,13 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
-use potluck_proto::wire;
+use potluck_proto::{durable, wire};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::chunks::Owner;
 use crate::os::{FileAt, FileMetadata};
 use crate::vault::sheet::SheetNode;
-
-// At its released name too.
-#[doc(hidden)]
-pub use self::VaultSettings as Profile;
 
 /// Environment variable that names the home folder.
 pub const HOME_VARIABLE: &str = "POTLUCK_HOME";
@@ -272,7 +267,8 @@ mod text {
     use std::fmt::Display;
     use std::str::FromStr;
 
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(value)
@@ -288,7 +284,8 @@ mod text_list {
     use std::fmt::Display;
     use std::str::FromStr;
 
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<T: Display, S: Serializer>(values: &[T], serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(values.iter().map(T::to_string))
@@ -307,7 +304,8 @@ mod text_option {
     use std::fmt::Display;
     use std::str::FromStr;
 
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
         match value {

@@ -19,7 +19,6 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// How long the witnesses may take to vote a reported machine lost. Those before version 0.6 never do.
 const VOTING_TIME: Duration = Duration::from_secs(10);
 
-#[doc(hidden)]
 impl Session {
     /// See [`potluck_proto::member::MemberTable::node_of_computer`].
     #[must_use]

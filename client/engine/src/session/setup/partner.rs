@@ -6,7 +6,6 @@ use crate::session::{Environment, Session, SessionError};
 
 impl Session {
     /// Retires this member's machine by the words, if that is one of two and absent. Returns its label then.
-    #[doc(hidden)]
     pub async fn retire_own_machine(&self, env: &Environment) -> Result<Option<String>, SessionError> {
         let table = self.cluster().members().table();
         let Some(owner) = table.owner(&self.vault_id()).filter(|_| table.members().count() == 2) else {

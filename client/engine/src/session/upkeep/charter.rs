@@ -32,7 +32,6 @@ const HOST_LETTERS: usize = 32;
 
 /// How well a vault is guarded against its own devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Guard {
     /// This machine's key file has the vault's secret.
     pub has_secret: bool,
@@ -54,13 +53,11 @@ impl VaultFolder {
     }
 
     /// Whether this device can back up at night, and has no words with which to add another device for that.
-    #[doc(hidden)]
     pub fn backs_up_itself(&self) -> Result<bool, SessionError> {
         Ok(self.wordless_cert()?.is_some_and(|cert| cert.rights().contains(Rights::WRITE)))
     }
 
     /// Whether this device may prune, and needs no passphrase for that.
-    #[doc(hidden)]
     pub fn prunes_unasked(&self) -> Result<bool, SessionError> {
         let may = self.wordless_cert()?.is_none_or(|cert| cert.rights().contains(Rights::SWEEP));
         Ok(may && self.needs_passphrase()? == Some(false))

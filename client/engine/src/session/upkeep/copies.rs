@@ -68,7 +68,6 @@ impl UpdateError {
 
 /// What an update does besides the usual.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct UpdateOptions {
     /// It reads all blocks back, and not only a sample.
     pub verifies_all: bool,
@@ -80,7 +79,6 @@ pub struct UpdateOptions {
 
 /// What an update has done. The numbers count stripes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Updated {
     /// Those that the newest state needs.
     pub blocks: u64,

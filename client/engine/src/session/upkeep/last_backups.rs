@@ -12,7 +12,6 @@ const DEADLINE: Duration = Duration::from_secs(2);
 
 impl Session {
     /// Tells some nodes that a backup has just been completed.
-    #[doc(hidden)]
     pub async fn tell_of_backup(&self) {
         self.cluster().tell_some(&self.last_backups_call(Some(self.now_ms())), DEADLINE).await;
     }

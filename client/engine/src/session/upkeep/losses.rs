@@ -78,7 +78,6 @@ impl Losses {
 
 /// Who may have unreadable data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Absent {
     /// All nodes answer.
     Nobody,

@@ -32,7 +32,6 @@ const NAMES: u32 = 1000;
 
 /// What to bring back. Times are milliseconds since 1970; one before the history means its beginning.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Undo {
     /// The files that existed then come back.
     pub since_ms: u64,
@@ -54,7 +53,6 @@ impl Undo {
 
 /// What was brought back.
 #[derive(Debug, Clone, Default, Serialize)]
-#[non_exhaustive]
 pub struct Undone {
     /// The time of the state that the files come from, in milliseconds since 1970.
     pub state_ms: u64,

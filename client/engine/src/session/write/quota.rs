@@ -166,7 +166,6 @@ impl Session {
     }
 
     /// The club as these nodes report it.
-    #[doc(hidden)]
     #[must_use]
     pub fn club_by(&self, nodes: &[NodeStatus]) -> Club {
         let members = self.cluster().members();

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::destination::Destination;
 use super::footing::{Footing, QUORUM_WAIT};
+use super::outcome::{Committed, Meta, Stored};
 use super::sealers::{Prepared, Preparer};
 use super::upload::Upload;
 use crate::cluster::Stale;
@@ -27,13 +28,8 @@ use crate::session::history::state::Heads;
 use crate::session::local::home::{Counter, SEATS, Seat};
 use crate::session::{CommitStamp, Holes, HomeError, LostState, Progress, Session, SessionError, State};
 use crate::vault::entry::Entry;
-use crate::vault::pack;
-use crate::vault::path;
 use crate::vault::tree::{self, Change, Root};
-
-// At their released paths too.
-#[doc(hidden)]
-pub use super::outcome::{Committed, Meta, Stored};
+use crate::vault::{pack, path};
 
 /// Most changes buffered before they are applied to the tree.
 pub(super) const HELD_BACK: usize = 10_000;

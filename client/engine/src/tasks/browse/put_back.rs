@@ -8,9 +8,8 @@ use bytes::Bytes;
 use potluck_proto::text::clip;
 
 use super::Source;
-use crate::archive::databases;
 use crate::archive::local::Bounded;
-use crate::archive::{Displacer, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats};
+use crate::archive::{Displacer, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats, databases};
 use crate::dates;
 use crate::os::{FileMetadata, names};
 use crate::session::{Home, Session};
@@ -25,7 +24,6 @@ const EXTENSION_LIMIT: usize = 32;
 
 /// Where things go.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Placing {
     /// To their own place, or beside it with the backup's date if something else is there.
     KeepBoth,

@@ -23,7 +23,6 @@ const STALLED_MS: u64 = 3 * DAY_MS;
 /// Losing it costs work, and never a snapshot: what was promised is in the vault.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Chores {
     /// Thinning.
     pub thinned_ms: u64,
@@ -64,10 +63,8 @@ pub struct Chores {
 }
 
 /// This computer will thin out the backups of another, on which nobody has asked for that.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Adoption {
     /// The other computer's name.
     pub name: String,
@@ -139,14 +136,12 @@ impl Chores {
     }
 
     /// The computers whose thinning waits for a notice, or for the 30 days after it.
-    #[doc(hidden)]
     #[must_use]
     pub fn adoptions(&self) -> &[Adoption] {
         &self.adoptions
     }
 
     /// Notes that the member has heard of the adoptions that were found up to `event_ms`.
-    #[doc(hidden)]
     pub fn note_adoption_notice(&mut self, event_ms: u64, now_ms: u64) {
         for adoption in self.adoptions.iter_mut().filter(|it| it.found_ms <= event_ms) {
             adoption.told_ms.get_or_insert(now_ms);

@@ -16,7 +16,6 @@ const SIGNIFICANT: u64 = 100;
 
 /// The space that a prune without the grace period would free, whether or not an earlier prune has marked it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct ReclaimableSpace {
     /// Bytes of files, without parity.
     pub bytes: u64,

@@ -27,7 +27,6 @@ const HINTS: [&str; 8] = ["potluck", "sheet", "recover", "words", "phrase", "key
 
 /// A file with the vault's words.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct Exposed {
     /// As it is shown.
     pub path: String,
@@ -39,7 +38,6 @@ pub struct Exposed {
 
 /// What a search has found.
 #[derive(Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Exposure {
     /// The files.
     pub files: Vec<Exposed>,

@@ -29,7 +29,6 @@ const ID_DIGITS: usize = 8;
 
 /// Why an operation did not finish. It has changed nothing.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Stop {
     Refused(VolumeError),
     /// The staging's disk failed.

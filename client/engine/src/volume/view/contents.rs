@@ -16,7 +16,6 @@ const SIZE_LIMIT: u64 = 16 << 40;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Access {
     Reads,
     Writes,

@@ -52,7 +52,6 @@ pub struct Stat {
 
 /// A time that a request sets.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum NewTime {
     Now,
     /// Nanoseconds since 1970.
@@ -68,7 +67,6 @@ pub struct XattrRule {
 
 /// The fields that a request sets.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct SetStat {
     pub mode: Option<u32>,
     pub uid: Option<u32>,

@@ -6,13 +6,13 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use potluck_engine::disks::MountedDisks;
+use potluck_engine::human;
+use potluck_engine::session::home::expanded;
 use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::backups::typed;
 use crate::cli::failure::Usage;
-use crate::human;
 use crate::os::NameBytes;
-use crate::session::home::expanded;
 
 /// Longest list, in bytes: some millions of paths.
 const LIMIT: u64 = 512 << 20;

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use crate::archive::{BackedUp, BackupStats};
+use potluck_engine::archive::{BackedUp, BackupStats};
+use potluck_engine::human;
+use potluck_engine::human::short;
+use potluck_engine::session::Session;
+use potluck_engine::vault::gaps::GapKind;
+
 use crate::cli::context::Context;
 use crate::cli::gaps;
-use crate::human::{self, short};
-use crate::session::Session;
-use crate::vault::gaps::GapKind;
 
 pub(super) fn print_dry_run(context: &Context<'_>, stats: &BackupStats) -> anyhow::Result<()> {
     if context.screen.json {

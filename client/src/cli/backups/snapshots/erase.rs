@@ -5,20 +5,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::ensure;
+use potluck_engine::archive::paths::{absolute, as_stored};
 use potluck_engine::erase::{Erased, Erasure};
 use potluck_engine::message::Message;
+use potluck_engine::session::Progress;
+use potluck_engine::session::home::expanded;
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use crate::archive::paths::{absolute, as_stored};
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt;
 use crate::operations::erase::Erasing;
 use crate::os::NameBytes;
-use crate::session::Progress;
-use crate::session::home::expanded;
-use crate::{ExitCode, human};
 
 /// Runs an erasure with a bar.
 pub(crate) async fn run(

@@ -4,7 +4,12 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use owo_colors::Style;
+use potluck_engine::dates::Within;
 use potluck_engine::nightly::{ProfileError, Section};
+use potluck_engine::tasks::forget::{Decision, ForgetOptions, Forgotten, GroupBy};
+use potluck_engine::tasks::prune::{COMMITS, PruneOptions};
+use potluck_engine::tasks::{Notice, Observer, forget as task};
+use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
 use super::row;
@@ -16,11 +21,6 @@ use crate::cli::terminal::notices::Relay;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::table::{Cell, Table};
 use crate::cli::upkeep::prune;
-use crate::dates::Within;
-use crate::tasks::forget::{self as task, Decision, ForgetOptions, Forgotten, GroupBy};
-use crate::tasks::prune::{COMMITS, PruneOptions};
-use crate::tasks::{Notice, Observer};
-use crate::{ExitCode, human};
 
 /// The retention rules. Hours, days and so on are in local time, like all dates shown.
 #[derive(Debug, Clone, Default, Args)]

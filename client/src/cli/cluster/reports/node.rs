@@ -4,6 +4,10 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::bail;
+use potluck_engine::cluster::NodeStatus;
+use potluck_engine::health::Reports;
+use potluck_engine::human;
+use potluck_engine::tasks::waiting;
 use potluck_node::identity::{self, IdentityError};
 use potluck_proto::club::Club;
 use potluck_proto::member::{Aged, Standing};
@@ -11,10 +15,6 @@ use potluck_proto::transport::CallError;
 
 use crate::cli::failure::{self, Missing, NotCertain};
 use crate::cli::terminal::screen::Screen;
-use crate::cluster::NodeStatus;
-use crate::human;
-use crate::tasks::status::Reports;
-use crate::tasks::waiting;
 
 pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result<Reports> {
     match identity::operator(data) {

@@ -7,9 +7,8 @@ use plotters::prelude::{
     BLUE, Cartesian2d, ChartBuilder, ChartContext, Color, DrawingArea, IntoDrawingArea, LineSeries, RED, Rectangle,
     SVGBackend, WHITE,
 };
+use potluck_engine::human;
 use potluck_node::simulate::Report;
-
-use crate::human;
 
 /// Width and height, in pixels.
 const SIZE: (u32, u32) = (900, 960);

@@ -2,8 +2,9 @@
 
 use std::io::ErrorKind;
 
+use potluck_engine::cluster::join::JoinError;
+
 use super::*;
-use crate::cluster::join::JoinError;
 use crate::machine::Obstacle;
 
 /// It has a space, looks like an id, and would turn the text around.

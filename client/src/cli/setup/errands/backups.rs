@@ -7,6 +7,9 @@ use anyhow::{Context as _, bail, ensure};
 use potluck_engine::erase::ErasePreview;
 use potluck_engine::health::Remedy;
 use potluck_engine::message::Message;
+use potluck_engine::session::Progress;
+use potluck_engine::tasks::prune::{Prune, PruneOptions};
+use potluck_engine::{ExitCode, human};
 
 use super::form::{Dialogue, Form, SHEET};
 use super::machine::set_up_again;
@@ -15,9 +18,6 @@ use crate::cli::status;
 use crate::machine::elevation;
 use crate::operations::erase::Erasing;
 use crate::operations::ways::{Guide, Loss, Way, Wishes};
-use crate::session::Progress;
-use crate::tasks::prune::{Prune, PruneOptions};
-use crate::{ExitCode, human};
 
 /// Asks whose backups lose the path. `None` is this computer's, with the same contents in those of the others.
 fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {

@@ -1,12 +1,12 @@
 //! The errands about other members, most of which need the club's key.
 
 use anyhow::Context as _;
+use potluck_engine::human;
 use potluck_node::control::{Admits, Decision, InviteTerms, OpenInvite, Text};
 
 use super::form::{Dialogue, Form};
 use super::machine::{ask_address, own};
 use crate::cli::machine::host;
-use crate::human;
 use crate::operations::govern::Governor;
 use crate::operations::invite::Inviter;
 use crate::operations::ways;

@@ -1,17 +1,17 @@
 //! One screen of an errand, and the exchange with the page.
 
+use potluck_engine::human;
 use potluck_engine::nightly::unattended;
+use potluck_engine::session::Session;
+use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::club::Consequences;
 use serde::Serialize;
 
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::setup::relay::Relay;
-use crate::human;
 use crate::machine::now_ms;
 use crate::operations::ways::Answer;
-use crate::session::Session;
-use crate::vault::keys::VaultSecret;
 
 pub(super) const SHEET: &str = "The 24 words of your recovery sheet";
 

@@ -4,17 +4,17 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use anyhow::ensure;
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
+use potluck_engine::session::home::expanded;
 use potluck_proto::text::bare;
 
 use super::form::{Dialogue, Form};
 use crate::cli::backups::gifts::{FOR_GOOD, check_target, fetch, make};
 use crate::cli::files::restored::asides;
-use crate::human;
 use crate::machine::awake::StayAwake;
 use crate::os::NameBytes;
-use crate::session::home::expanded;
 
 pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
     let session = page.session().await?;

@@ -4,8 +4,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
+use potluck_engine::session::{Session, VaultFolder};
 use potluck_node::control::Setting;
 use potluck_node::network::route::how_to_forward;
 use potluck_proto::human::ByteSize;
@@ -19,14 +21,12 @@ use crate::cli::mount::leaving;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
-use crate::human;
 use crate::machine::agent::OwnAgent;
 use crate::machine::join::{Admission, Join, JoinOptions};
 use crate::machine::{MachineError, copies};
 use crate::operations::leave::{CheckedLeave, Leave, StagedChanges};
 use crate::operations::space::{self, SpaceChange};
 use crate::operations::ways::{self, Way, Wishes};
-use crate::session::{Session, VaultFolder};
 
 const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
 

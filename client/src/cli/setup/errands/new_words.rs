@@ -4,12 +4,15 @@
 use std::sync::OnceLock;
 
 use anyhow::ensure;
+use potluck_engine::ExitCode;
 use potluck_engine::message::Message;
+use potluck_engine::session::{Copies, Session, VaultFolder};
+use potluck_engine::vault::keyfile::Protection;
+use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::invite::{Invitation, ShortToken};
 
 use super::form::{Dialogue, Form};
 use super::machine::invitation;
-use crate::ExitCode;
 use crate::cli::context::Context;
 use crate::cli::machine::host;
 use crate::cli::vault::moving::move_into;
@@ -17,9 +20,6 @@ use crate::machine::agent_folder::AgentFolder;
 use crate::machine::host::Notice;
 use crate::machine::join::note_sheet_shown;
 use crate::operations::ways::{self, Guide, Way, Wishes};
-use crate::session::{Copies, Session, VaultFolder};
-use crate::vault::keyfile::Protection;
-use crate::vault::keys::VaultSecret;
 
 pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let context = page.context;

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use potluck_engine::human;
 use potluck_engine::recovery::{LostComputer, Plan, Recovery};
+use potluck_engine::session::{Home, Session};
 
 use super::Recover;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::prompt::agree;
-use crate::human;
 use crate::machine::MachineError;
 use crate::operations::ways::{as_of, named_computer, which_computer};
-use crate::session::{Home, Session};
 
 /// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.
 const NOTES: &str = "potluck-recovery.unfinished";

@@ -9,7 +9,6 @@ use crate::vault::VaultError;
 
 /// Why a read or a change has failed.
 #[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
 pub enum ObjectError {
     /// The session has failed, perhaps for many callers.
     #[error(transparent)]
